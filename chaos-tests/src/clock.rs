@@ -1,9 +1,10 @@
-//! Wall-clock time, for `X-MOSA-Timestamp` and for how long plans last. Histories use monotonic time.
+//! Wall-clock time, used for `X-MOSA-Timestamp` and plan expiry times. Histories use monotonic
+//! time.
 
 use std::time::SystemTime;
 
-/// Seconds since the Unix epoch.
-#[expect(clippy::disallowed_methods, reason = "this is the outside that time comes from")]
+/// Returns the number of seconds since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "the test harness needs the real wall clock")]
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_secs())
 }

@@ -1,30 +1,30 @@
-//! How many descriptors this process, and those it starts, may have open.
+//! The file descriptor limit of this process and its child processes.
 
 use anyhow::{Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Beside clients: logs, databases, listeners, connections between nodes.
+/// File descriptors reserved for logs, databases, listeners and connections between nodes.
 const RESERVED_FDS: u64 = 1_000;
 
-/// Takes as many as the system allows; processes that are started from now on have them, too.
+/// Raises the soft file descriptor limit to the hard limit. New child processes inherit it.
 pub fn raise_to_max() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // Whoever needs more than there are says so.
+    // A failure is ignored here because `check_capacity` reports a limit that is too low.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Whether one process may have so many connections.
+/// Checks that the file descriptor limit allows one process to open `connections` connections.
 ///
 /// # Errors
-/// When not: what to do.
+/// Returns an error that explains how to raise the limit if it is too low.
 pub fn check_capacity(connections: u32) -> Result<()> {
     let needed = u64::from(connections) + RESERVED_FDS;
-    // None is no limit.
+    // `None` means unlimited.
     let allowed = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     ensure!(
         needed <= allowed,
-        "{connections} clients need {needed} file descriptors, and {allowed} are allowed: raise \
-         the limit (`ulimit -n`, `LimitNOFILE=`)"
+        "{connections} clients need {needed} file descriptors, but the limit is {allowed}: \
+         raise it with `ulimit -n` or `LimitNOFILE=`"
     );
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! What happened in a run, in the order of one monotonic clock.
+//! The history of a run: all operations, ordered by a single monotonic clock.
 //!
-//! Every operation begins with [`Phase::Invoke`] and ends with at most one of [`Phase::Ok`],
-//! [`Phase::Fail`] (certainly not done) and [`Phase::Unknown`] (perhaps done). An operation
-//! without an end is as good as unknown. Deliveries and skipped ranges have no invocation of
-//! their own: they are seen in a *reading*, which has one.
+//! Every operation starts with [`Phase::Invoke`] and completes with at most one of [`Phase::Ok`],
+//! [`Phase::Fail`] (did not take effect) and [`Phase::Unknown`] (may have taken effect). An
+//! operation that never completes counts as unknown. Deliveries and skipped ranges have no
+//! invocation. They belong to a *read*, which has one.
 
 use std::{
     io::Write,
@@ -17,192 +17,196 @@ use tokio::time::Instant;
 
 pub use crate::faults::Fault;
 
-/// The process number of whoever inflicts faults, and runs the cluster.
+/// The process number of the nemesis, which injects faults and operates the cluster.
 pub(crate) const NEMESIS_PROCESS: u32 = 0;
 
-/// A mailbox of the workload.
+/// Identifies a mailbox of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MailboxNumber(pub u32);
 
-/// A message of the workload: unique in a run.
+/// Identifies a message of the workload. Unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MessageNumber(pub u64);
 
-/// One WebSocket connection or one REST receive; unique in a run.
+/// Identifies a read, which is one WebSocket connection or one REST receive. Unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReadId(pub u64);
 
-/// How far an operation is.
+/// The invocation of an operation, or the way in which it completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// It begins.
+    /// The operation started.
     Invoke,
-    /// It was done.
+    /// The operation took effect.
     Ok,
-    /// It was certainly not done.
+    /// The operation definitely did not take effect.
     Fail,
-    /// Perhaps it was done.
+    /// The operation may or may not have taken effect.
     Unknown,
 }
 
-/// What was done or seen.
+/// An action or observation that is recorded in a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "kebab-case")]
 pub enum Operation {
-    /// A message was sent. *Ok* is the relay's promise: accepted.
+    /// A client sent a message. *Ok* means that the relay accepted it.
     Send {
-        /// To whom.
+        /// The recipient's mailbox.
         mailbox: MailboxNumber,
-        /// 0 to 3.
+        /// The message priority, from 0 to 3.
         priority: u8,
-        /// Which.
+        /// The message that was sent.
         message: MessageNumber,
     },
-    /// A recipient began (invoke) or ended a reading.
+    /// A recipient started (invoke) or finished reading its mailbox.
     Read {
-        /// Of this mailbox.
+        /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// Which reading.
+        /// The id of the read.
         #[serde(rename = "reading")]
         read_id: ReadId,
     },
-    /// A message was seen by its recipient (always *ok*).
+    /// A recipient received a message (always *ok*).
     Deliver {
-        /// The mailbox it came from.
+        /// The mailbox that the message was read from.
         mailbox: MailboxNumber,
-        /// In which reading.
+        /// The read that returned the message.
         #[serde(rename = "reading")]
         read_id: ReadId,
-        /// 0 to 3, as the relay said.
+        /// The priority that the relay reported, from 0 to 3.
         priority: u8,
-        /// As the relay said.
+        /// The sequence number that the relay reported.
         seq: u64,
-        /// Which message, `None` when the id is none of this run's.
+        /// The message, or `None` if its id does not belong to this run.
         message: Option<MessageNumber>,
-        /// Whether content and sender are those that were sent.
+        /// Whether the content and sender match the message that was sent.
         #[serde(rename = "intact")]
         integrity: Integrity,
     },
-    /// Numbers that will never come (always *ok*).
+    /// The relay reported a range of sequence numbers that it will never deliver (always *ok*).
     Skipped {
-        /// The mailbox.
+        /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// In which reading.
+        /// The read that reported the range.
         #[serde(rename = "reading")]
         read_id: ReadId,
-        /// 0 to 3.
+        /// The message priority, from 0 to 3.
         priority: u8,
-        /// First number.
+        /// The first skipped sequence number.
         from: u64,
-        /// Last number.
+        /// The last skipped sequence number.
         to: u64,
     },
-    /// Messages were acknowledged. *Ok* means that the relay answered.
+    /// A recipient acknowledged messages. *Ok* means that the relay confirmed the request.
     Acknowledge {
-        /// The mailbox.
+        /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// Which messages.
+        /// The acknowledged messages.
         messages: Vec<MessageNumber>,
     },
-    /// What was still pending in a mailbox when everything had settled (always *ok*).
+    /// The final read of a mailbox, after the cluster has settled (always *ok*).
     #[serde(rename = "residue")]
     FinalRead {
-        /// The mailbox.
+        /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// How many messages.
+        /// The number of messages that were still pending.
         pending: u64,
     },
-    /// A fault, from the moment it is inflicted (invoke) until it is known what came of it:
-    /// *installed* (ok), *skipped* (fail) or *indeterminate* (unknown).
+    /// The nemesis injected a fault. The result is *installed* (ok), *skipped* (fail) or
+    /// *indeterminate* (unknown).
     Fault {
-        /// What it is.
+        /// The injected fault.
         #[serde(flatten)]
         fault: Fault,
-        /// Whom it hit.
+        /// The affected nodes and their roles at the time.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         #[serde(rename = "hit")]
         targets: Vec<NodeRoles>,
-        /// Why it was skipped or is indeterminate; what showed that it is installed.
+        /// The evidence that the fault was installed, or the reason that it was skipped or is
+        /// indeterminate.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "why")]
         reason: Option<String>,
     },
-    /// A frame of a live stream was written to a socket (always *ok*).
+    /// A client wrote a live stream frame to its socket (always *ok*).
     SendLive {
-        /// To whom.
+        /// The recipient's mailbox.
         mailbox: MailboxNumber,
-        /// Which: unique in a run, rising for each sender.
+        /// The frame number. Unique within a run, and increasing for each sender.
         frame: MessageNumber,
     },
-    /// A frame of a live stream came (always *ok*).
+    /// A client received a live stream frame (always *ok*).
     #[serde(rename = "see-live")]
     ReceiveLive {
-        /// To whom.
+        /// The recipient's mailbox.
         mailbox: MailboxNumber,
-        /// Which, `None` when it is none of this run's.
+        /// The frame number, or `None` if the frame does not belong to this run.
         frame: Option<MessageNumber>,
-        /// Whether it is what was sent.
+        /// Whether the frame matches the one that was sent.
         #[serde(rename = "intact")]
         integrity: Integrity,
     },
-    /// A device was registered at a node. *Ok* is the relay's promise that its key works.
+    /// A client registered a device. *Ok* means that the relay issued an API key, which must then
+    /// work.
     Register {
-        /// Which device; unique in a run.
+        /// The device number. Unique within a run.
         device: u32,
-        /// At which node.
+        /// The node that received the request.
         node: u16,
     },
-    /// A registered device's key was used at a node: taken (ok), refused (fail), no answer
-    /// (unknown).
+    /// A client used a registered device's API key. The node accepted it (ok), rejected it (fail)
+    /// or did not respond (unknown).
     Authenticate {
-        /// Which device.
+        /// The device number.
         device: u32,
-        /// At which node.
+        /// The node that received the request.
         node: u16,
     },
-    /// An operator made an invitation: an entity that tells the list of all of it, and when it is over.
+    /// An operator created an invitation. Each invitation is an entity that notifies the invitation
+    /// list when it is created and when it expires.
     Invite {
-        /// Which; unique in a run.
+        /// The invitation number. Unique within a run.
         invitation: u32,
-        /// Whether it is still good when the run ends.
+        /// Whether the invitation is still valid when the run ends.
         #[serde(rename = "stays")]
         outlives_run: bool,
     },
-    /// What the list of invitations said when everything had settled (always *ok*).
+    /// The final read of the invitation list, after the cluster has settled (always *ok*).
     #[serde(rename = "invited")]
     ListInvitations {
-        /// Which were there, as often as they were.
+        /// The listed invitations, including any duplicates.
         invitations: Vec<u32>,
     },
-    /// An account gave messages away, each to an entity of its own that gives it back.
+    /// An account spent message credits. Each credit goes to a separate entity, which later refunds
+    /// it.
     Spend {
-        /// Which; unique in a run.
+        /// The account number. Unique within a run.
         account: u32,
-        /// How many.
+        /// The number of credits spent.
         units: u32,
     },
-    /// What an account had when everything had settled (always *ok*).
+    /// The final balance of an account, after the cluster has settled (always *ok*).
     Balance(Balance),
-    /// A node said for which groups it acts as leader (always *ok*).
+    /// A node reported the groups for which it acts as leader (always *ok*).
     #[serde(rename = "acts")]
     Leadership {
-        /// The node.
+        /// The node that responded.
         node: u16,
-        /// When it was asked, as `at`.
+        /// The time at which the request was sent, on the same clock as `at`.
         #[serde(rename = "asked")]
         requested_at: Duration,
-        /// Group and term.
+        /// The groups that the node leads, as `(group, term)` pairs.
         groups: Vec<(u32, u64)>,
     },
     /// A node reported the cluster's health (always *ok*).
     Health {
         /// The node that responded.
         node: u16,
-        /// When the request was sent, on the same clock as `at`.
+        /// The time at which the request was sent, on the same clock as `at`.
         #[serde(rename = "asked")]
         requested_at: Duration,
         /// Whether the status was `healthy`.
@@ -210,149 +214,149 @@ pub enum Operation {
         /// The distinct sets of voters among all groups.
         voters: Vec<Vec<u16>>,
     },
-    /// What a replica holds when all had caught up (always *ok*).
+    /// The state of a replica after all replicas have caught up (always *ok*).
     Replica {
-        /// On which node.
+        /// The node that hosts the replica.
         node: u16,
-        /// Of which group.
+        /// The replica's Raft group.
         group: u32,
-        /// Up to where.
+        /// The index of the last applied log entry.
         applied_index: u64,
-        /// What it says of devices and mailboxes.
+        /// The digest of the replica's devices and mailboxes.
         digest: String,
-        /// How many blobs it holds.
+        /// The number of blobs that the replica references.
         #[serde(default)]
         blobs: u64,
-        /// How many of them are not whole on the node's disk.
+        /// The number of referenced blobs that are missing or incomplete on the node's disk.
         #[serde(default)]
         #[serde(rename = "lacking")]
         missing_blobs: u64,
     },
-    /// What a node uses (always *ok*).
+    /// A sample of a node's resource usage (always *ok*).
     Resources {
-        /// The node.
+        /// The sampled node.
         node: u16,
-        /// When.
+        /// The point in the run at which the sample was taken.
         #[serde(rename = "moment")]
         sample_point: SamplePoint,
-        /// Resident memory that is not of files.
+        /// Anonymous (not file-backed) resident memory, in bytes.
         anonymous_bytes: u64,
-        /// Open file descriptors.
+        /// The number of open file descriptors.
         #[serde(rename = "descriptors")]
         open_fds: u64,
-        /// Threads.
+        /// The number of threads.
         threads: u64,
     },
-    /// A node logged something that somebody must look at (always *ok*).
+    /// A node logged an error that needs attention (always *ok*).
     #[serde(rename = "logged")]
     ErrorLogged {
-        /// The node.
+        /// The node that wrote the log.
         node: u16,
-        /// The line.
+        /// The log line.
         line: String,
-        /// Which expectation of the profile it meets, if any.
+        /// The profile's `expected-errors` entry that matches the line, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<String>,
     },
-    /// A node's whole log was read (always *ok*).
+    /// A node's entire log was scanned for errors (always *ok*).
     #[serde(rename = "log-read")]
     LogScanned {
-        /// The node.
+        /// The node that wrote the log.
         node: u16,
-        /// How many lines.
+        /// The number of lines scanned.
         lines: u64,
     },
 }
 
-/// What an account has.
+/// The message credits of an account in the bank workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Balance {
-    /// Which.
+    /// The account number.
     pub account: u32,
-    /// How many messages it began with.
+    /// The number of credits that the account started with.
     #[serde(rename = "had")]
     pub initial: u64,
-    /// How many it has.
+    /// The number of credits that the account has now.
     #[serde(rename = "left")]
     pub remaining: u64,
-    /// How many it has given away.
+    /// The number of credits that the account has spent.
     #[serde(rename = "taken")]
     pub debited: u64,
-    /// How often it was told that one comes back.
+    /// The number of refunds that the account has received.
     #[serde(rename = "returned")]
     pub refunded: u64,
 }
 
 impl Balance {
-    /// Whether everything has come back, each once.
+    /// Returns `true` if every spent credit was refunded exactly once.
     pub fn is_settled(&self) -> bool {
         self.remaining == self.initial && self.refunded == self.debited
     }
 }
 
-/// Whether a delivered message is what was sent.
+/// Whether a delivered message matches the message that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Integrity {
-    /// It is.
+    /// The content and the sender match.
     #[serde(rename = "yes")]
     Intact,
-    /// Content or sender differ.
+    /// The content or the sender differs.
     #[serde(rename = "no")]
     Corrupt,
 }
 
-/// A node that a fault hit, and what it was at that moment.
+/// A node affected by a fault, and its Raft roles at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRoles {
-    /// The node.
+    /// The affected node.
     pub node: u16,
-    /// How many groups it led.
+    /// The number of groups that the node led.
     #[serde(rename = "leads")]
     pub leader_count: u32,
-    /// How many replicas it held.
+    /// The number of replicas that the node hosted.
     #[serde(rename = "holds")]
     pub replica_count: u32,
 }
 
-/// Whether resources were read before the first fault or after everything had settled.
+/// The point in a run at which resource usage was sampled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SamplePoint {
     /// Before the first fault.
     #[serde(rename = "before")]
     Baseline,
-    /// When everything had settled.
+    /// At the end of the run, after the cluster has settled.
     #[serde(rename = "after")]
     Final,
 }
 
-/// One line of a history.
+/// One entry of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Since the start of the run, monotonic.
+    /// Monotonic time since the start of the run.
     pub at: Duration,
-    /// Which of the run's clients; 0 is the one that inflicts faults.
+    /// The client that performed the operation. Process 0 is the nemesis.
     pub process: u32,
-    /// How far the operation is.
+    /// Whether the event is the operation's invocation or its completion.
     pub phase: Phase,
-    /// The operation.
+    /// The operation that was invoked or completed.
     #[serde(flatten)]
     pub operation: Operation,
 }
 
-/// Everything that happened in a run.
+/// All events recorded during a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// In the order of time.
+    /// The events in chronological order.
     pub events: Vec<Event>,
 }
 
 impl History {
-    /// Writes one JSON object a line.
+    /// Writes the history to a file, with one JSON object per line.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         let mut file = std::io::BufWriter::new(std::fs::File::create(path)?);
         for event in &self.events {
@@ -363,10 +367,10 @@ impl History {
         Ok(())
     }
 
-    /// Reads what [`Self::save`] wrote.
+    /// Reads a history that was written by [`Self::save`].
     ///
     /// # Errors
-    /// When the file cannot be read or a line is no event.
+    /// Returns an error if the file cannot be read or a line is not a valid event.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path)?;
         let events = text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
@@ -374,11 +378,11 @@ impl History {
     }
 }
 
-/// The most events a recorder takes, at about 100 bytes each: a run must not take its machine's
-/// memory.
+/// The maximum number of events in a history. Each takes about 100 bytes, and the limit keeps a run
+/// from exhausting the machine's memory.
 const MAX_EVENTS: usize = 16_000_000;
 
-/// Takes down a history while it happens; clones write into the same one.
+/// Records a history during a run. Clones append to the same history.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     started_at: Instant,
@@ -387,7 +391,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// An empty history that starts at `started`.
+    /// Creates an empty recorder that measures event times from `started_at`.
     pub fn new(started_at: Instant) -> Self {
         Self::with_max_events(started_at, MAX_EVENTS)
     }
@@ -396,32 +400,36 @@ impl Recorder {
         Self { started_at, events: Arc::default(), max_events }
     }
 
-    /// Takes down an event at the present time.
+    /// Records an event at the current time.
     ///
     /// # Panics
-    /// When the run goes on long after [`Self::is_nearly_full`].
+    /// Panics if the history is full. End the run when [`Self::is_nearly_full`] returns `true`.
     pub fn record(&self, process: u32, phase: Phase, operation: Operation) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(events.len() < self.max_events, "a run of more than {} events", self.max_events);
-        // The time is read under the lock, so that the order of the list is the order of time.
+        assert!(
+            events.len() < self.max_events,
+            "the history exceeded its limit of {} events",
+            self.max_events
+        );
+        // Read the clock under the lock so that events are appended in chronological order.
         let at = self.started_at.elapsed();
         events.push(Event { at, process, phase, operation });
     }
 
-    /// Whether the run should end because its history has grown too long: there is room left for
-    /// what its end tells.
+    /// Returns `true` if the history is so long that the run should end. Enough capacity remains
+    /// for the final reads.
     pub fn is_nearly_full(&self) -> bool {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.len() >= self.max_events / 8 * 7
     }
 
-    /// The history of a run that has ended; the recorder is empty then.
+    /// Returns the history of a finished run and leaves the recorder empty.
     pub fn take_history(&self) -> History {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         History { events: std::mem::take(&mut events) }
     }
 
-    /// The history so far.
+    /// Returns a copy of the history recorded so far.
     pub fn history(&self) -> History {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner).clone();
         History { events }

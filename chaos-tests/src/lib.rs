@@ -1,19 +1,21 @@
-//! Real clusters, faults, workloads, checkers and load: Heliograph seen from outside.
+//! Black-box fault-injection tests and load benchmarks for Heliograph clusters.
 //!
-//! Everything here drives the built `heliograph` binary over real sockets, as a client and as an
-//! operator would. A run produces a [`history`]: what was invoked, what was answered, what was
-//! seen, with monotonic times. The [`checker`]s are pure functions over a history and are
-//! themselves tested with histories that must be rejected.
+//! This crate drives the built `heliograph` binary over real sockets, as a client or an operator
+//! would. The design follows Jepsen. A run records a [`history`] of operations and their results,
+//! with monotonic timestamps. The checkers are pure functions of that history, and are tested with
+//! histories that they must reject.
 //!
-//! * [`cluster`] runs processes on this machine, started, killed, restarted, cleaned up.
-//! * [`faults`] is what is done to them, written into the history.
-//! * [`wire`] is a stock client, independent of the server's code.
-//! * [`workload`] has senders and recipients that move between nodes and record what they see.
-//! * [`mod@checker`] gives verdicts.
-//! * [`scenario`] puts a cluster, a workload and a verdict together.
-//! * [`mod@run`] does that by a profile, and [`report`] tells what came of it: the `chaos` program.
-//! * [`namespace`] is a network of our own, [`fd_limit`] as many files as may be.
-//! * [`load`] measures how much, how fast, how much memory.
+//! * [`cluster`] starts, kills, restarts and cleans up local node processes.
+//! * [`faults`] injects faults and records them in the history.
+//! * [`wire`] contains protocol clients that are independent of the server's code.
+//! * [`workload`] runs senders and recipients that switch between nodes and record their
+//!   operations.
+//! * [`mod@checker`] checks a history and returns a verdict.
+//! * [`scenario`] combines a cluster, a workload and the checkers for use in tests.
+//! * [`mod@run`] runs a fault profile for the `chaos` program, and [`report`] writes the results.
+//! * [`namespace`] creates a private network namespace, and [`fd_limit`] raises the file descriptor
+//!   limit.
+//! * [`load`] measures throughput, latency and memory use for the `load` program.
 
 pub mod checker;
 pub mod clock;

@@ -1,7 +1,8 @@
-//! An own network namespace: partitions touch nobody else, and ports are all free.
+//! Runs the program in a private network namespace, where partitions affect no other process and
+//! all ports are free.
 //!
-//! The program starts itself anew through `unshare` (util-linux), as the root of an own user
-//! namespace; no privilege is needed where the system allows that.
+//! The program re-executes itself through `unshare` (util-linux) as root of a new user namespace.
+//! This needs no privileges on systems that allow unprivileged user namespaces.
 
 use std::{
     os::unix::process::CommandExt as _,
@@ -10,54 +11,61 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Set in the program that runs inside.
+/// The environment variable that is set in the process inside the namespace.
 const NAMESPACE_ENV_VAR: &str = "HELIOGRAPH_CHAOS_NAMESPACE";
-/// What `unshare` is asked for: a network, for which nobody needs to be root.
+/// Arguments of `unshare` that create a network namespace without root privileges.
 const NET_UNSHARE_ARGS: &[&str] = &["--user", "--map-root-user", "--net", "--kill-child"];
-/// A network, and mounts that nobody else sees, as root: what runs inside can be other users.
+/// Arguments of `unshare` that create mount and network namespaces. They need real root privileges,
+/// but let child processes run as other users.
 const MOUNT_UNSHARE_ARGS: &[&str] = &["--mount", "--net", "--kill-child"];
 
-/// Whether this program runs in its own namespace.
+/// Returns `true` if this process runs inside the private namespace.
 pub fn is_inside() -> bool {
     std::env::var_os(NAMESPACE_ENV_VAR).is_some()
 }
 
-/// Goes on inside a namespace: does not return where that works. Inside, brings loopback up.
+/// Re-executes the program in a private network namespace, and does not return on success. If the
+/// process is already inside, brings up the loopback interface and returns.
 ///
 /// # Errors
-/// Why there is none; the run can go on without, and partitions are then skipped.
+/// Returns an error if the namespace cannot be set up. The run can continue, but skips partitions.
 pub fn enter() -> Result<()> {
     enter_with_args(NET_UNSHARE_ARGS)
 }
 
-/// The same with mounts of its own.
+/// Re-executes the program in private mount and network namespaces. Otherwise behaves like
+/// [`enter`].
 ///
 /// # Errors
-/// Why there is none, such as that this program is not root.
+/// Returns an error if the process is not root or the namespaces cannot be set up.
 pub fn enter_with_mounts() -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "only root may mount: run it as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "mounting requires root privileges: run this command as root"
+    );
     enter_with_args(MOUNT_UNSHARE_ARGS)
 }
 
 fn enter_with_args(unshare_args: &[&str]) -> Result<()> {
     if is_inside() {
         let status = Command::new("ip").args(["link", "set", "lo", "up"]).status();
-        let status = status.context("there is no ip (Debian package iproute2)")?;
-        ensure!(status.success(), "loopback cannot be brought up");
+        let status = status.context("cannot run `ip`: install the Debian package iproute2")?;
+        ensure!(status.success(), "cannot bring up the loopback interface");
         return Ok(());
     }
     let mut probe = Command::new("unshare");
     probe.args(unshare_args).args(["ip", "link", "set", "lo", "up"]);
     let probe = probe.stdin(Stdio::null()).output();
-    let probe = probe.context("there is no unshare (Debian package util-linux)")?;
+    let probe = probe.context("cannot run `unshare`: install the Debian package util-linux")?;
     let stderr = String::from_utf8_lossy(&probe.stderr).trim().to_owned();
-    ensure!(probe.status.success(), "the system refuses an own namespace: {stderr}");
-    let current_exe = std::env::current_exe().context("cannot find this program's own file")?;
+    ensure!(probe.status.success(), "cannot create a namespace: {stderr}");
+    let current_exe =
+        std::env::current_exe().context("cannot find the path of the current executable")?;
     let mut reexec = Command::new("unshare");
     reexec
         .args(unshare_args)
         .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(NAMESPACE_ENV_VAR, "1");
-    Err(reexec.exec()).context("unshare cannot be run")
+    Err(reexec.exec()).context("cannot run `unshare`")
 }

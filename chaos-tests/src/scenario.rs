@@ -1,4 +1,4 @@
-//! A cluster under a workload, faults while it runs, a verdict at the end.
+//! Test harness that runs a workload on a local cluster, injects faults and checks the history.
 
 use std::time::Duration;
 
@@ -13,29 +13,29 @@ use crate::{
     workload::{Workload, WorkloadConfig, WorkloadReport},
 };
 
-/// The file a verdict is kept in when it is a bad one.
+/// The file in which the verdict of a failed scenario is saved.
 const VERDICT_FILE: &str = "verdict.json";
-/// The file a history is kept in when its verdict is bad.
+/// The file in which the history of a failed scenario is saved.
 const HISTORY_FILE: &str = "history.jsonl";
 
-/// A run.
+/// A running cluster with a workload, a nemesis and a history recorder.
 #[derive(Debug)]
 pub struct Scenario {
-    /// The cluster.
+    /// The cluster under test.
     pub cluster: LocalCluster,
-    /// What happens is taken down here.
+    /// Records the history of the scenario.
     pub recorder: Recorder,
-    /// Who sends and reads.
+    /// The clients that send and receive messages.
     pub workload: Workload,
-    /// Who inflicts faults.
+    /// The fault injector.
     pub nemesis: Nemesis,
 }
 
 impl Scenario {
-    /// Starts a cluster and senders. Nobody reads yet.
+    /// Starts a cluster and the senders. Recipients are not started yet.
     ///
     /// # Errors
-    /// When the cluster does not start, or a device cannot be registered.
+    /// Returns an error if the cluster fails to start or a device cannot be registered.
     pub async fn start(options: ClusterOptions, config: WorkloadConfig) -> Result<Self> {
         let cluster = LocalCluster::start(options).await?;
         let recorder = Recorder::new(Instant::now());
@@ -53,10 +53,10 @@ impl Scenario {
         }
     }
 
-    /// Inflicts a fault.
+    /// Injects a fault.
     ///
     /// # Errors
-    /// When it cannot be inflicted, or a node does not come back.
+    /// Returns an error if the fault cannot be injected or a node fails to restart.
     pub async fn inject(&mut self, fault: Fault) -> Result<()> {
         let injection = self.nemesis.inject(&mut self.cluster, &mut self.workload, fault.clone());
         match injection.await {
@@ -68,10 +68,10 @@ impl Scenario {
         }
     }
 
-    /// Lets traffic flow: for `time`, and then until some message more was accepted.
+    /// Runs the workload for `duration`, then waits until one more message is accepted.
     ///
     /// # Errors
-    /// When no message is accepted for as long again and a minute.
+    /// Returns an error if no message is accepted within a further `duration` plus 60 s.
     pub async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
         sleep(duration).await;
         let result = self.workload.wait_for_accepted(1, duration + Duration::from_secs(60)).await;
@@ -82,23 +82,24 @@ impl Scenario {
         result
     }
 
-    /// Stops sending and compares what the nodes hold, when all have caught up.
+    /// Stops the senders, waits for all replicas to catch up and compares their state.
     ///
     /// # Errors
-    /// When replicas differ, or a node does not stop or start.
+    /// Returns an error if replicas have diverged, or if a node fails to stop or start.
     pub async fn compare_replicas(&mut self) -> Result<()> {
         self.workload.stop_sending().await?;
         let compared = self.cluster.compare_replicas().await;
         let compared = compared.inspect_err(|_| self.cluster.keep_logs())?;
-        eprintln!("{compared} replicas agree with those of their groups");
+        eprintln!("{compared} replicas are consistent with the rest of their groups");
         Ok(())
     }
 
-    /// Ends the run and judges it. Prints the verdict; a bad one is kept with the history and the
-    /// nodes' logs.
+    /// Ends the scenario, checks the history and prints the verdict. If the scenario did not pass,
+    /// saves the verdict, the history and the node logs.
     ///
     /// # Errors
-    /// When the run itself failed.
+    /// Returns an error if the workload fails, the files cannot be saved or the cluster does not
+    /// stop cleanly.
     pub async fn finish(self, expectation: &Expectation) -> Result<(Verdict, WorkloadReport)> {
         let Self { mut cluster, recorder, workload, .. } = self;
         let report = workload.finish().await.inspect_err(|_| cluster.keep_logs())?;

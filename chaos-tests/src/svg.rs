@@ -1,8 +1,8 @@
-//! What pictures of runs and of loads have in common. SVG, pure.
+//! SVG drawing helpers shared by run timelines and load plots. They perform no I/O.
 
 use std::fmt::Write as _;
 
-/// Begins a picture of this size.
+/// Starts an SVG document of the given size, in pixels.
 pub(crate) fn start(width: f64, height: f64) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -11,13 +11,13 @@ pub(crate) fn start(width: f64, height: f64) -> String {
     )
 }
 
-/// Ends it.
+/// Closes the SVG document and returns it.
 pub(crate) fn finish(mut svg: String) -> String {
     svg.push_str("</svg>\n");
     svg
 }
 
-/// A line through points, each where `place` puts it.
+/// Draws a line through `points`, using `project` to map each point to image coordinates.
 pub(crate) fn polyline(
     svg: &mut String,
     points: &[(f64, f64)],
@@ -36,18 +36,18 @@ pub(crate) fn polyline(
     );
 }
 
-/// Where a text stands by its place.
+/// The horizontal alignment of a text relative to its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Anchor {
-    /// It begins there.
+    /// The text starts at the position.
     Start,
-    /// Its middle is there.
+    /// The text is centered on the position.
     Middle,
-    /// It ends there.
+    /// The text ends at the position.
     End,
 }
 
-/// A text.
+/// Draws a text label.
 pub(crate) fn text(svg: &mut String, (x, y): (f64, f64), anchor: Anchor, color: &str, text: &str) {
     let anchor = match anchor {
         Anchor::Start => "start",
@@ -61,7 +61,7 @@ pub(crate) fn text(svg: &mut String, (x, y): (f64, f64), anchor: Anchor, color: 
     );
 }
 
-/// A straight line.
+/// Draws a straight line.
 pub(crate) fn line(svg: &mut String, (x1, y1): (f64, f64), (x2, y2): (f64, f64), color: &str) {
     let _ = writeln!(
         svg,
@@ -69,7 +69,7 @@ pub(crate) fn line(svg: &mut String, (x1, y1): (f64, f64), (x2, y2): (f64, f64),
     );
 }
 
-/// A dot, with what is shown when the pointer is on it.
+/// Draws a dot with `title` as its tooltip.
 pub(crate) fn dot(svg: &mut String, (x, y): (f64, f64), color: &str, title: &str) {
     let title = escape(title);
     let _ = writeln!(
@@ -78,7 +78,7 @@ pub(crate) fn dot(svg: &mut String, (x, y): (f64, f64), color: &str, title: &str
     );
 }
 
-/// A text as it must be written in XML.
+/// Escapes XML special characters in `text`.
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

@@ -1,4 +1,5 @@
-//! Runs a cluster through faults and judges it: 0 valid, 1 invalid, 2 unknown.
+//! The `chaos` program, which injects faults into a cluster under a workload and checks the
+//! history.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,17 +23,17 @@ use heliograph_chaos_tests::{
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio_util::sync::CancellationToken;
 
-/// The status of a program that could not do what it was asked for.
+/// The exit status when the program itself fails, as opposed to an invalid or unknown verdict.
 const EXIT_FAILURE: u8 = 3;
-/// What a build with faults compiled in reads to know which of them is on.
+/// The environment variable that selects which injected bug a node enables.
 const INJECTED_BUG_ENV: &str = "HELIOGRAPH_MUTANT";
-/// The faults that builds with debug assertions have.
+/// The bugs that are compiled into a node built with the `injected-bugs` feature.
 const INJECTED_BUGS: [&str; 3] = ["ack-before-sync", "no-fence", "acknowledgements-not-replicated"];
 
-/// Tortures a cluster and says whether it kept its promises.
+/// Inject faults into a cluster under load and check its safety and availability.
 ///
-/// Exit status: 0 valid, 1 invalid, 2 unknown (too little was seen to be sure; never a pass), 3 the run
-/// itself failed.
+/// Exit status: 0 valid, 1 invalid, 2 unknown (too little evidence; never counts as a pass), 3 the
+/// run itself failed.
 #[derive(Debug, Parser)]
 #[command(name = "chaos", version, max_term_width = 100)]
 struct Cli {
@@ -42,43 +43,46 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a profile and judge what happened
+    /// Run a fault profile and check the history
     Run(RunArgs),
-    /// Judge a recorded history again
+    /// Check a recorded history again
     Judge {
-        /// The folder of a run, or its history.jsonl
+        /// Directory of a run, or its history.jsonl file
         #[arg(value_name = "PATH")]
         path: PathBuf,
-        /// The profile it was run with
+        /// Profile that the history was recorded with
         #[arg(long)]
         profile: String,
     },
-    /// Run a build with one fault switched on after the other: each must be judged invalid
+    /// Test the checkers: enable each injected bug in turn and expect an invalid verdict
     Mutants {
         /// A node binary built with `--features injected-bugs`
         #[arg(long, value_name = "FILE")]
         bin: PathBuf,
-        /// Only this one
+        /// Test only this bug
         #[arg(long, value_parser = INJECTED_BUGS)]
         only: Option<String>,
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Run the Helm chart's pods as Kubernetes would: install, change, kill, grow and shrink, under traffic. Needs root and helm
+    /// Test the Helm chart under traffic: install, upgrade, kill pods, scale up and scale down.
+    /// Requires root and helm
     Chart {
-        /// A control plane that decides which pods there are, as .ci/kubernetes starts one. Never that of a cluster in use
+        /// Kubeconfig of a test control plane that manages the pods, such as the one that
+        /// .ci/kubernetes starts. Never use a production cluster
         #[arg(long, value_name = "FILE")]
         kubeconfig: Option<PathBuf>,
-        /// The build under test; the one beside this program, built when needed, if not given
+        /// Node binary to test [default: the heliograph binary next to this program, built if
+        /// needed]
         #[arg(long, value_name = "FILE")]
         bin: Option<PathBuf>,
-        /// Where the folder of the run goes
+        /// Directory in which to create the run's output directory
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
-    /// List the profiles, or print one to copy and change
+    /// List the built-in profiles, or print one as TOML
     Profiles {
-        /// Which to print
+        /// Name of the profile to print
         name: Option<String>,
     },
 }
@@ -87,32 +91,33 @@ enum Command {
 struct RunArgs {
     #[command(flatten)]
     common: CommonArgs,
-    /// The build under test; the one beside this program, built when needed, if not given
+    /// Node binary to test [default: the heliograph binary next to this program, built if needed]
     #[arg(long, value_name = "FILE")]
     bin: Option<PathBuf>,
-    /// The other build of a rolling upgrade
+    /// Second node binary, used by rolling upgrade steps
     #[arg(long, value_name = "FILE")]
     upgrade_to: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Args)]
 struct CommonArgs {
-    /// A built-in profile, or a TOML file
+    /// Name of a built-in profile, or path to a TOML file
     #[arg(long, default_value = "standard")]
     profile: String,
-    /// Decides which node, when and how; by chance if not given, and always told
+    /// Random seed that determines the targets and timing of faults. Always printed [default:
+    /// random]
     #[arg(long)]
     seed: Option<u64>,
-    /// For how long faults are inflicted; each step of the profile is done once in any case
+    /// Duration of fault injection in minutes. Every step of the profile runs at least once
     #[arg(long)]
     minutes: Option<f64>,
-    /// How many nodes: 3 or 5
+    /// Number of nodes (3 or 5)
     #[arg(long)]
     nodes: Option<u16>,
-    /// Where the folder of the run goes
+    /// Directory in which to create the run's output directory
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Go on without an own network namespace: partitions are skipped
+    /// Run without a private network namespace, and skip partitions
     #[arg(long)]
     no_namespace: bool,
 }
@@ -153,17 +158,19 @@ fn execute(cli: Cli) -> Result<Validity> {
 
 fn build_runtime() -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.context("cannot start the runtime")
+    runtime.context("cannot start the Tokio runtime")
 }
 
-/// Goes on in an own namespace, or says what that costs.
+/// Enters a private network namespace, or warns that partitions will be skipped.
 fn enter_namespace(common: &CommonArgs) {
     if common.no_namespace {
-        eprintln!("No own network namespace: partitions are skipped.");
+        eprintln!("Running without a private network namespace. Partitions will be skipped.");
         return;
     }
     if let Err(error) = namespace::enter() {
-        eprintln!("No own network namespace, so partitions are skipped: {error:#}.");
+        eprintln!(
+            "Cannot enter a private network namespace, so partitions will be skipped: {error:#}."
+        );
     }
 }
 
@@ -171,7 +178,11 @@ fn list_profiles(name: Option<&str>) -> Result<Validity> {
     match name {
         Some(name) => {
             let built_in = BUILT_IN_PROFILES.iter().find(|(built_in, _)| *built_in == name);
-            let (_, text) = built_in.with_context(|| format!("there is no profile {name}"))?;
+            let (_, text) = built_in.with_context(|| {
+                format!(
+                    "unknown profile {name}: run `chaos profiles` to list the built-in profiles"
+                )
+            })?;
             print!("{text}");
         }
         None => {
@@ -226,11 +237,14 @@ async fn run_profile(
     let interrupted = stop.clone();
     let signal_task = tokio::spawn(async move {
         if tokio::signal::ctrl_c().await.is_ok() {
-            eprintln!("ending the faults; what was seen is judged");
+            eprintln!("interrupted: stopping fault injection and checking the history so far");
             interrupted.cancel();
         }
     });
-    eprintln!("faults for {} min, and then until each was there once", config.profile.minutes);
+    eprintln!(
+        "injecting faults for {} min, or longer until every step has run once",
+        config.profile.minutes
+    );
     let mut display = ProgressDisplay::new();
     let result = run::run(config, &run_dir, &stop, &mut display).await;
     signal_task.abort();
@@ -262,7 +276,7 @@ async fn run_chart(
 ) -> Result<Validity> {
     let run_dir = create_run_dir("chart", out)?;
     let mut display = ProgressDisplay::new();
-    // What is given up so takes its pods with it.
+    // On Ctrl-C, dropping the run's future also stops its pods.
     let result = tokio::select! {
         result = run::run_helm_chart(binary, &run_dir, kubeconfig, &mut display) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
@@ -272,7 +286,7 @@ async fn run_chart(
     let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
     let metadata = RunMetadata {
         profile: "chart".to_owned(),
-        about: "The pods of the Helm chart, and what operators do with them.".to_owned(),
+        about: "Common operations on the Helm chart's pods, under traffic.".to_owned(),
         seed: 0,
         minutes: 0.0,
         nodes: 3,
@@ -284,23 +298,23 @@ async fn run_chart(
     write_report(metadata, &result, &run_dir)
 }
 
-/// Leaves what there is to say of a run in its folder, and says the most of it.
+/// Writes the report to the run's directory, prints a summary and returns the overall result.
 fn write_report(mut metadata: RunMetadata, result: &RunResult, run_dir: &Path) -> Result<Validity> {
     metadata.refused = result.report.iter().flat_map(|report| report.rejections.clone()).collect();
     let run_report = RunReport::new(metadata, &result.history, &result.verdict);
     run_report.write(run_dir)?;
     print!("{}", result.verdict);
     if let Some(reason) = &run_report.about.cut_short {
-        println!("cut short: {reason}");
+        println!("run aborted: {reason}");
     }
     for rejection in &run_report.about.refused {
-        println!("refused: {rejection}");
+        println!("request rejected: {rejection}");
     }
     println!("{}: {}", run_report.outcome, run_dir.join(REPORT_FILE).display());
     Ok(run_report.outcome)
 }
 
-/// A folder of its own for each run.
+/// Creates a new directory for a run. Appends a number if the name is already taken.
 fn create_run_dir(name: &str, out: Option<&Path>) -> Result<PathBuf> {
     let base =
         out.map_or_else(|| Ok(run_directory()?.join("reports")), |out| anyhow::Ok(out.to_owned()))?;
@@ -315,7 +329,7 @@ fn create_run_dir(name: &str, out: Option<&Path>) -> Result<PathBuf> {
     Ok(run_dir)
 }
 
-/// What does the same again.
+/// Returns the command line that reproduces the run.
 fn repro_command(config: &RunConfig, common: &CommonArgs) -> String {
     let mut command = format!(
         "cargo run -p heliograph-chaos-tests --bin chaos -- run --profile {} --seed {} \
@@ -357,20 +371,20 @@ async fn run_injected_bugs(
         config.stop_condition = StopCondition::FirstViolation;
         config.environment.push((INJECTED_BUG_ENV.to_owned(), bug.to_owned()));
         let (outcome, verdict) = run_profile(&config, common, &format!("-{bug}")).await?;
-        println!("{bug}: judged {outcome}");
+        println!("{bug}: verdict {outcome}");
         if !verdict.has_safety_violation() {
             undetected.push(bug);
         }
     }
     if undetected.is_empty() {
-        println!("every fault that was compiled in was found");
+        println!("all injected bugs were detected");
         return Ok(Validity::Valid);
     }
-    println!("NOT FOUND: {}", undetected.join(", "));
+    println!("NOT DETECTED: {}", undetected.join(", "));
     Ok(Validity::Invalid)
 }
 
-/// How far a run is, on a terminal; a line a step elsewhere.
+/// Shows a run's progress as a spinner on a terminal, or otherwise as one line per step.
 struct ProgressDisplay {
     bar: ProgressBar,
     accepted: u64,
@@ -379,7 +393,8 @@ struct ProgressDisplay {
 impl ProgressDisplay {
     fn new() -> Self {
         let style = ProgressStyle::with_template("{elapsed_precise} {spinner} {msg}");
-        let bar = ProgressBar::new_spinner().with_style(style.expect("a good template"));
+        let bar = ProgressBar::new_spinner()
+            .with_style(style.expect("the progress bar template is valid"));
         bar.enable_steady_tick(Duration::from_millis(200));
         Self { bar, accepted: 0 }
     }

@@ -1,4 +1,4 @@
-//! Coverage: a run whose faults did not happen has shown nothing.
+//! Checks that the required faults were injected. A run without them proves nothing.
 
 use super::{
     Expectation, RequiredFault,
@@ -6,9 +6,8 @@ use super::{
 };
 use crate::history::{History, Operation, Phase};
 
-/// Checks that each fault that is demanded was installed, and that the faults hit a node that led
-/// some group and one that followed in some. What is missing is a doubt, no finding. Counts faults
-/// that were installed.
+/// Checks that each required fault was installed, and that faults affected both a leader and a
+/// follower. A shortfall is reported as a coverage gap, not as an anomaly. Counts installed faults.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
     let mut result = CheckResult::new("coverage");
     let mut installed: Vec<(&str, &Vec<_>)> = Vec::new();
@@ -82,14 +81,14 @@ mod tests {
     fn only_installed_fault_counts_as_coverage() {
         assert!(check_with_fault(Phase::Ok, &[LEADER_AND_FOLLOWER], None).passed());
         let skipped =
-            check_with_fault(Phase::Fail, &[LEADER_AND_FOLLOWER], Some("there is no nft"));
+            check_with_fault(Phase::Fail, &[LEADER_AND_FOLLOWER], Some("nft is not installed"));
         assert_eq!(skipped.validity(), Validity::Unknown);
         let [CoverageGap::NotInstalled { required: 1, installed: 0, reason: Some(reason), .. }, ..] =
             &skipped.coverage_gaps[..]
         else {
             panic!("{skipped:?}");
         };
-        assert_eq!(reason, "there is no nft");
+        assert_eq!(reason, "nft is not installed");
         assert_eq!(
             check_with_fault(Phase::Unknown, &[LEADER_AND_FOLLOWER], None).validity(),
             Validity::Unknown

@@ -1,40 +1,41 @@
-//! What a run promises, and what it had to show.
+//! The limits that a run must meet and the faults that it must cover.
 
 use std::time::Duration;
 
-/// Bytes that a node may use more where a profile does not say otherwise: caches fill.
+/// The default allowance for a node's memory growth as its caches fill, in bytes.
 pub const DEFAULT_MEMORY_SLACK: u64 = 96 << 20;
 
-/// A fault that must have happened.
+/// A kind of fault that must be installed for the run to pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequiredFault {
-    /// Its kind, as [`crate::faults::Fault::kind`].
+    /// The kind of fault, as returned by [`crate::faults::Fault::kind`].
     pub kind: String,
-    /// How often it must have been installed.
+    /// The minimum number of times that the fault must be installed.
     pub min_count: u32,
 }
 
-/// What is expected of a run.
+/// The limits and fault coverage that a run is checked against.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expectation {
-    /// How many nodes the cluster has; traffic must go on while a majority of them lives.
+    /// The number of nodes. The cluster must stay available while a majority of them is up.
     pub nodes: usize,
-    /// How long after a fault to look at most.
+    /// The maximum time after each fault during which downtime is measured.
     pub window: Duration,
-    /// The longest pause allowed in any mailbox.
+    /// The longest downtime allowed for any mailbox.
     pub max_downtime: Duration,
-    /// Bytes that a node may use in the end beside twice what it used before the first fault.
+    /// The memory that a node may use at the end of a run in addition to twice its baseline, in
+    /// bytes.
     pub memory_slack: u64,
-    /// Whether each check must have seen something: a whole run of the product, in place of a test
-    /// of one thing.
+    /// Whether every check must have examined something. Set for full runs, but not for focused
+    /// tests.
     pub require_all_checks: bool,
-    /// Which faults must have happened how often.
+    /// The faults that must be installed, and how often.
     pub required_faults: Vec<RequiredFault>,
 }
 
 impl Expectation {
-    /// Of a test of one thing on three nodes: traffic goes on within `max_downtime`, looked at for
-    /// `window` after each fault.
+    /// Returns the expectation for a focused test on 3 nodes. Downtime is measured for `window`
+    /// after each fault and must not exceed `max_downtime`.
     pub const fn three_nodes(window: Duration, max_downtime: Duration) -> Self {
         Self {
             nodes: 3,

@@ -1,10 +1,10 @@
-//! What the nodes logged: an error means that somebody must act.
+//! Checks node logs for unexpected errors. A logged error means that an operator must act.
 
 use super::verdict::{Anomaly, CheckResult};
 use crate::history::{History, Operation};
 
-/// Checks that no node logged an error, or panicked, but where the profile expects it. Counts lines
-/// that were read.
+/// Checks that no node logged an error or a panic that the profile does not expect. Counts scanned
+/// log lines.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("logs");
     for event in &history.events {

@@ -1,26 +1,29 @@
-//! Verdicts over a history: pure functions, no clock, no I/O.
+//! Checkers that turn a history into a verdict. They are pure functions and use no clock or I/O.
 //!
-//! * [`safety::total_queue`]: nothing accepted is lost, nothing comes back after its acknowledgement was
-//!   answered, nothing appears that was not sent.
-//! * [`safety::order`]: per mailbox and priority the numbers come in order, without gaps, and in the order
-//!   in which the relay accepted them.
-//! * [`safety::duplicates`]: within one reading nothing comes twice.
-//! * [`availability::liveness`]: how long traffic stood still after a fault, and whether remedies worked.
-//! * [`availability::completion`]: every message was accepted or refused before its sender gave up.
-//! * [`safety::single_leader`]: no node acts as leader after another did in a newer term.
-//! * [`availability::health`]: status says `healthy` only while any one node could be lost.
-//! * [`safety::replicas`]: all replicas of a group hold the same.
-//! * [`safety::live_stream`]: frames of live streams come as they were sent, to whom they were sent.
-//! * [`safety::registration`]: a key that was given out is taken everywhere.
-//! * [`safety::entity_delivery`]: what entities of different shards tell each other arrives once.
-//! * [`safety::bank`]: what entities of different shards give each other adds up.
-//! * [`logs`]: no node logged an error that is not expected.
-//! * [`resources`]: no node uses more in the end than its share.
-//! * [`coverage`]: the faults really happened, and hit leaders and others.
+//! * [`safety::total_queue`]: no accepted message is lost, no acknowledged message is redelivered,
+//!   and no unsent message appears.
+//! * [`safety::order`]: within a mailbox and priority, sequence numbers have no gaps and follow the
+//!   order of acceptance.
+//! * [`safety::duplicates`]: no message is delivered twice within one read.
+//! * [`safety::single_leader`]: no node acts as leader after another node has led in a newer term.
+//! * [`safety::replicas`]: all replicas of a group have the same state.
+//! * [`safety::live_stream`]: live stream frames reach only their recipient, unmodified.
+//! * [`safety::registration`]: every node accepts an API key once it has been issued.
+//! * [`safety::entity_delivery`]: messages between entities on different shards arrive exactly
+//!   once.
+//! * [`safety::bank`]: transfers between entities on different shards preserve the total.
+//! * [`availability::liveness`]: downtime after a fault is within the limit, and nodes recover.
+//! * [`availability::completion`]: every message is accepted or rejected before its sender gives
+//!   up.
+//! * [`availability::health`]: the status is `healthy` only while the cluster can lose any one
+//!   node.
+//! * [`logs`]: no node logs an unexpected error.
+//! * [`resources`]: no node leaks memory, file descriptors or threads.
+//! * [`coverage`]: the required faults were installed and affected both leaders and followers.
 //!
-//! [`availability::latency`] measures how long senders waited.
+//! [`availability::latency`] measures how long senders waited for their messages to be accepted.
 //!
-//! A check that counted nothing has shown nothing: it is not a pass, it is *unknown*.
+//! A check that had nothing to examine does not pass. Its result is *unknown*.
 
 pub mod coverage;
 mod expectation;
@@ -41,15 +44,16 @@ pub use self::{
 };
 use crate::history::History;
 
-/// Whether a history that goes on shows already that a promise was broken. What is missing may still
-/// come.
+/// Returns `true` if the history of an unfinished run already contains an anomaly. Missing messages
+/// do not count, because they may still arrive.
 pub fn has_anomaly_so_far(history: &History) -> bool {
     let mut recovery = CheckResult::new("back");
     availability::liveness::check_recovery(history, &mut recovery);
     recovery.anomaly_count > 0 || has_permanent_anomaly(history)
 }
 
-/// The same, but for what a machine does that is merely slow.
+/// Returns `true` if the history of an unfinished run contains a safety anomaly that later events
+/// cannot resolve. Ignores failed recoveries, which a slow machine can also cause.
 pub fn has_permanent_anomaly(history: &History) -> bool {
     let adjusted = &restore_window::mark_indeterminate(history);
     let checks = [
@@ -65,11 +69,13 @@ pub fn has_permanent_anomaly(history: &History) -> bool {
     checks.iter().flat_map(|result| &result.anomalies).any(|anomaly| !may_resolve(anomaly))
 }
 
-/// Runs every check. Those beyond the first four count where the run showed them something, and
-/// where the expectation says that it had to.
+/// Runs all checks on a history and returns the verdict.
+///
+/// The total-queue, order, duplicates and liveness checks are always included. The others are
+/// included if they had something to examine or if `expectation` requires all checks.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
-    // What a cluster that was restored has to have kept.
+    // A restore may lose writes made after its backup started, so treat those as indeterminate.
     let adjusted = &restore_window::mark_indeterminate(history);
     let mut checks = vec![
         safety::total_queue::check(adjusted),

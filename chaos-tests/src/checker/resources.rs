@@ -1,4 +1,4 @@
-//! Resources: what was taken under faults is given back.
+//! Checks that nodes release the memory, file descriptors and threads that they used during faults.
 
 use super::{
     Expectation,
@@ -6,31 +6,33 @@ use super::{
 };
 use crate::history::{History, Operation, SamplePoint};
 
-/// Memory may be this many times what it was: allocators keep what was once needed.
+/// The factor by which memory may grow over the baseline, because allocators retain freed memory.
 const MEMORY_GROWTH_FACTOR: u64 = 2;
-/// Descriptors may be so many more: log segments, and connections that come and go.
+/// The allowed increase in file descriptors, for new log segments and short-lived connections.
 const FD_SLACK: u64 = 64;
-/// Threads may be so many more: those for blocking work stay a while.
+/// The allowed increase in threads, because idle threads of the blocking pool exit only after a
+/// delay.
 const THREAD_SLACK: u64 = 32;
 
-/// What a process uses.
+/// The resource usage of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// Bytes of heap and stacks.
+    /// Heap and stack memory, in bytes.
     pub memory: u64,
-    /// File descriptors.
+    /// The number of open file descriptors.
     pub open_fds: u64,
-    /// Threads.
+    /// The number of threads.
     pub threads: u64,
 }
 
-/// How much a node may use once everything has settled.
+/// The maximum resource usage allowed for a node after the cluster has settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageLimits(ResourceUsage);
 
 impl UsageLimits {
-    /// By what nodes used before the first fault: the most of each resource that any of them did.
-    /// `memory_slack` is for what fills by and by, as [`Expectation::memory_slack`]. `None` where nobody looked.
+    /// Derives limits from the highest usage of each resource on any node before the first fault.
+    /// `memory_slack` allows for caches that fill over time (see [`Expectation::memory_slack`]).
+    /// Returns `None` if `baseline` is empty.
     pub fn from_baseline(baseline: &[ResourceUsage], memory_slack: u64) -> Option<Self> {
         let max_of = |field: fn(&ResourceUsage) -> u64| baseline.iter().map(field).max();
         Some(Self(ResourceUsage {
@@ -40,12 +42,12 @@ impl UsageLimits {
         }))
     }
 
-    /// Whether a node that uses so much has given back what it took.
+    /// Returns `true` if `usage` is within all limits.
     pub fn allows(&self, usage: ResourceUsage) -> bool {
         self.exceeded(usage).next().is_none()
     }
 
-    /// Each resource that is over its bound: its name, the bound, what is used.
+    /// Returns the name, limit and usage of each resource that exceeds its limit.
     fn exceeded(&self, usage: ResourceUsage) -> impl Iterator<Item = (&'static str, u64, u64)> {
         let resources = [
             ("bytes of memory", self.0.memory, usage.memory),
@@ -56,8 +58,8 @@ impl UsageLimits {
     }
 }
 
-/// Checks what each node uses after everything has settled against what it, or the most that any
-/// node, used before the first fault. Counts nodes that were compared.
+/// Checks each node's final resource usage against limits derived from the usage before the first
+/// fault. Counts checked nodes.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
     let mut result = CheckResult::new("resources");
     let (mut baseline, mut after) = (Vec::new(), Vec::new());
@@ -124,7 +126,10 @@ mod tests {
     fn resource_leak_is_reported() {
         let baseline =
             with_sample(History::default(), SamplePoint::Baseline, 1, [50 << 20, 100, 20]);
-        assert!(!check(&baseline, &EXPECTATION).passed(), "nothing was compared");
+        assert!(
+            !check(&baseline, &EXPECTATION).passed(),
+            "the check should not pass without a final sample"
+        );
         let released = with_sample(baseline.clone(), SamplePoint::Final, 1, [90 << 20, 120, 25]);
         assert!(check(&released, &EXPECTATION).passed());
         for (usage, resource) in [

@@ -1,10 +1,11 @@
-//! What a restore may lose: what was answered after its backup had begun.
+//! Adjusts a history for restores, which may lose writes confirmed after the backup started.
 
 use std::borrow::Cow;
 
 use crate::history::{Fault, History, Operation, Phase};
 
-/// The history with such answers unknown.
+/// Returns the history with the outcome of every write between a backup and its restore set to
+/// unknown.
 pub(super) fn mark_indeterminate(history: &History) -> Cow<'_, History> {
     let (mut backup_start, mut windows) = (None, Vec::new());
     for (index, event) in history.events.iter().enumerate() {
@@ -49,7 +50,10 @@ mod tests {
         test_histories::{A, HistoryBuilder},
     };
 
-    /// A backup with a message before it and one in the time that is lost, and the first number of the new cluster.
+    /// Returns the anomalies in a history with a backup and a restore. Messages 10 and 11 are sent
+    /// before the backup, 12 between backup and restore, and 13 afterward. `before` lists the
+    /// messages acknowledged before the restore, and `after` the `(seq, message)` deliveries that
+    /// follow it.
     fn anomalies_after_restore(before: &[u64], after: &[(u64, u64)]) -> Vec<Anomaly> {
         let mut builder = HistoryBuilder::default();
         builder
@@ -76,7 +80,8 @@ mod tests {
     fn restore_may_undo_only_writes_after_backup() {
         const NEW_EPOCH: u64 = 1 << 32;
         assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (NEW_EPOCH + 3, 13)]), []);
-        // What was acknowledged meanwhile comes again, and so does what its sender repeats.
+        // Messages acknowledged after the backup are redelivered, as is a message that its sender
+        // retries.
         assert_eq!(
             anomalies_after_restore(
                 &[10, 11, 12],

@@ -1,4 +1,4 @@
-//! Histories made by hand, to be judged right and, mutated, wrong.
+//! Hand-written histories for testing the checkers, and helpers that mutate them into invalid ones.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub(crate) const A: MailboxNumber = MailboxNumber(1);
 /// The second mailbox.
 pub(crate) const B: MailboxNumber = MailboxNumber(2);
 
-/// Writes a history, 10 ms an event.
+/// Builds a history in which events are 10 ms apart.
 #[derive(Default)]
 pub(crate) struct HistoryBuilder {
     history: History,
@@ -25,7 +25,7 @@ impl HistoryBuilder {
         self
     }
 
-    /// Lets time pass.
+    /// Advances the history's clock by `duration`.
     pub(crate) fn wait(&mut self, duration: Duration) -> &mut Self {
         self.at += duration;
         self
@@ -41,7 +41,7 @@ impl HistoryBuilder {
         self.push(phase, send(mailbox, priority, message))
     }
 
-    /// Invoke and acceptance.
+    /// Appends the invocation of a send and its successful completion.
     pub(crate) fn send_ok(
         &mut self,
         mailbox: MailboxNumber,
@@ -67,7 +67,7 @@ impl HistoryBuilder {
         self.push(Phase::Ok, delivery(mailbox, read_id, priority, seq, message))
     }
 
-    /// Invoke and answer.
+    /// Appends the invocation of an acknowledgement and its successful completion.
     pub(crate) fn ack(&mut self, mailbox: MailboxNumber, messages: &[u64]) -> &mut Self {
         let messages: Vec<_> = messages.iter().copied().map(MessageNumber).collect();
         let operation = Operation::Acknowledge { mailbox, messages };
@@ -111,8 +111,8 @@ pub(crate) fn delivery(
     }
 }
 
-/// A run in which everything is as promised: two mailboxes, two priorities, an unknown sending
-/// that arrives and one that does not, a repeated delivery, a skipped range.
+/// Returns a valid history with 2 mailboxes and 2 priorities. It includes a redelivery, a skipped
+/// range and 2 sends with unknown outcome, of which only one is delivered.
 pub(crate) fn valid_history() -> History {
     let mut builder = HistoryBuilder::default();
     builder.send_ok(A, 1, 10).send_ok(A, 1, 11).send_ok(A, 3, 12).send_ok(B, 1, 20);
@@ -130,21 +130,21 @@ pub(crate) fn valid_history() -> History {
     builder.read(A, 102).final_read(A, 0).final_read(B, 0).build()
 }
 
-/// `history` without the first event that `matches`.
+/// Returns `history` without the first event whose operation satisfies `matches`.
 pub(crate) fn without_op(mut history: History, matches: impl Fn(&Operation) -> bool) -> History {
     let index = history.events.iter().position(|event| matches(&event.operation));
-    history.events.remove(index.expect("the event is there"));
+    history.events.remove(index.expect("the history contains the operation"));
     history
 }
 
-/// `history` with the first operation that `matches` replaced.
+/// Returns `history` with the first occurrence of `from` replaced by `to`.
 pub(crate) fn replace_op(mut history: History, from: &Operation, to: Operation) -> History {
     let event = history.events.iter_mut().find(|event| event.operation == *from);
-    event.expect("the event is there").operation = to;
+    event.expect("the history contains the operation").operation = to;
     history
 }
 
-/// `history` with `operation` seen at the end.
+/// Returns `history` with `operation` appended.
 pub(crate) fn append_op(mut history: History, phase: Phase, operation: Operation) -> History {
     let at = history.events.last().map_or(Duration::ZERO, |event| event.at);
     let at = at + Duration::from_millis(10);

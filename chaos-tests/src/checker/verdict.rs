@@ -1,4 +1,4 @@
-//! What a checker found.
+//! The results of checking a history: anomalies, coverage gaps and the overall verdict.
 
 use std::{fmt, time::Duration};
 
@@ -7,295 +7,299 @@ use serde::Serialize;
 use super::availability::downtime::Downtime;
 use crate::history::{Balance, MailboxNumber, MessageNumber};
 
-/// How many findings of a check are kept in full; the rest is counted. Twenty show the pattern,
-/// twenty thousand hide it.
+/// The maximum number of anomalies recorded per check. Further ones are only counted, because a
+/// short list is enough to show the pattern.
 const MAX_RECORDED_ANOMALIES: usize = 20;
 
-/// A broken promise.
+/// A violation of one of the cluster's guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "finding", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Anomaly {
-    /// A message was accepted and never seen by its recipient.
+    /// A message was accepted but never delivered to its recipient.
     Lost {
-        /// Where it was sent.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The lost message.
         message: MessageNumber,
     },
-    /// A reading that began after a message's acknowledgement was answered showed it again.
+    /// A message was redelivered in a read that started after its acknowledgement was confirmed.
     #[serde(rename = "back-after-acknowledgement")]
     RedeliveredAfterAck {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The redelivered message.
         message: MessageNumber,
     },
-    /// Something was delivered that nobody sent, or that was certainly refused.
+    /// A message was delivered that was never sent, or whose send was definitely rejected.
     Unexpected {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// As the relay said.
+        /// The priority that the relay reported.
         priority: u8,
-        /// As the relay said.
+        /// The sequence number that the relay reported.
         seq: u64,
     },
-    /// A number came twice in one reading.
+    /// A sequence number was delivered twice within one read.
     #[serde(rename = "came-twice")]
     Duplicated {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// In which priority.
+        /// The priority of the affected queue.
         priority: u8,
-        /// The number.
+        /// The duplicated sequence number.
         seq: u64,
     },
-    /// A message came to another mailbox, or with another priority, than it was sent to.
+    /// A message was delivered to the wrong mailbox or with the wrong priority.
     Misdelivered {
-        /// Where it came.
+        /// The mailbox that received the message.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The misdelivered message.
         message: MessageNumber,
     },
-    /// Content or sender of a message were changed.
+    /// A message was delivered with modified content or the wrong sender.
     Corrupted {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The corrupted message.
         message: MessageNumber,
     },
-    /// One message has two numbers: it was stored twice.
+    /// A message was stored twice, under two different sequence numbers.
     StoredTwice {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The duplicated message.
         message: MessageNumber,
-        /// Its two numbers.
+        /// The two sequence numbers of the message.
         seqs: [u64; 2],
     },
-    /// One number stands for two messages.
+    /// The same sequence number was assigned to two different messages.
     #[serde(rename = "number-reused")]
     SeqReused {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// In which priority.
+        /// The priority of the affected queue.
         priority: u8,
-        /// The number.
+        /// The reused sequence number.
         seq: u64,
     },
-    /// A number was seen for the first time although an earlier one was neither seen nor skipped.
+    /// A sequence number was delivered although an earlier one was neither delivered nor reported
+    /// as skipped.
     Gap {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// In which priority.
+        /// The priority of the affected queue.
         priority: u8,
-        /// The next number that should have been seen.
+        /// The sequence number that should have been delivered next.
         expected: u64,
-        /// What came.
+        /// The sequence number that was delivered.
         seq: u64,
     },
-    /// A number was seen for the first time after a later one.
+    /// A sequence number was first delivered after a higher one.
     OutOfOrder {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// In which priority.
+        /// The priority of the affected queue.
         priority: u8,
-        /// The highest number seen before.
+        /// The highest sequence number delivered earlier.
         highest: u64,
-        /// What came.
+        /// The sequence number that was delivered.
         seq: u64,
     },
-    /// A message whose sending began after another was accepted has a lower number than it.
+    /// A message has a lower sequence number than one that was accepted before it was sent.
     AcceptedOutOfOrder {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// The later message.
+        /// The message that was sent later.
         message: MessageNumber,
-        /// Its number.
+        /// The sequence number of the later message.
         seq: u64,
-        /// A number that was accepted before the sending began.
+        /// The sequence number of a message that was accepted before the later one was sent.
         accepted_before: u64,
     },
-    /// Messages were still pending when everything had been acknowledged.
+    /// Messages were still pending after the recipient had acknowledged everything.
     #[serde(rename = "residue")]
     NotDrained {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// How many.
+        /// The number of pending messages.
         pending: u64,
     },
-    /// Traffic stood still for longer than it may.
+    /// A mailbox accepted no messages for longer than the downtime limit.
     Stalled {
-        /// In which mailbox the longest pause was.
+        /// The mailbox with the longest downtime.
         mailbox: MailboxNumber,
-        /// How long it was.
+        /// The measured downtime.
         #[serde(rename = "pause")]
         downtime: Duration,
-        /// The bound.
+        /// The maximum allowed downtime.
         #[serde(rename = "bound")]
         limit: Duration,
     },
-    /// A message was neither accepted nor refused in all the time its sender repeated it.
+    /// A message was neither accepted nor rejected before its sender stopped retrying.
     #[serde(rename = "unanswered")]
     Incomplete {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which.
+        /// The message whose send never completed.
         message: MessageNumber,
     },
-    /// A frame of a live stream was seen that nobody sent, elsewhere than it was sent, or changed.
+    /// A received live stream frame was never sent, was meant for another device or was modified.
     #[serde(rename = "live-wrong")]
     InvalidLiveFrame {
-        /// Where.
+        /// The affected mailbox.
         mailbox: MailboxNumber,
-        /// Which, if it is known.
+        /// The frame number, if it belongs to this run.
         frame: Option<MessageNumber>,
     },
-    /// A key was refused although its registration had been answered.
+    /// A node rejected an API key after its registration had succeeded.
     #[serde(rename = "key-refused")]
     KeyRejected {
-        /// Which device.
+        /// The device that owns the key.
         device: u32,
-        /// Where.
+        /// The node that rejected the key.
         node: u16,
     },
-    /// The list of invitations has one as often as it should not: what one shard told another was lost, or
-    /// came twice or too late.
+    /// An invitation appears in the list the wrong number of times. A message between shards was
+    /// lost, duplicated or delivered too late.
     #[serde(rename = "told-wrong")]
     InvitationMismatch {
-        /// Which.
+        /// The invitation number.
         invitation: u32,
-        /// How often it is there.
+        /// The number of times that the invitation is listed.
         #[serde(rename = "times")]
         count: usize,
     },
-    /// What an account gave away did not come back, or came more often: sums between entities do not add up.
+    /// An account's debits and refunds do not add up, so a transfer between entities was lost or
+    /// duplicated.
     #[serde(rename = "sum-wrong")]
     BalanceMismatch {
-        /// What it has.
+        /// The account's final balance.
         #[serde(flatten)]
         balance: Balance,
-        /// How much it gave away: at least, and at most.
+        /// The minimum and maximum number of credits that the account spent according to the
+        /// history.
         spent: (u64, u64),
     },
-    /// A node acted as leader long after another had acted in a newer term.
+    /// A node still acted as leader well after another node had led in a newer term.
     #[serde(rename = "two-owners")]
     StaleLeader {
-        /// Of which group.
+        /// The affected Raft group.
         group: u32,
-        /// Who acted in the older term.
+        /// The stale leader.
         node: u16,
-        /// The older term.
+        /// The stale leader's term.
         term: u64,
-        /// The newer one.
+        /// The newer term that had already been observed.
         #[serde(rename = "newer")]
         newer_term: u64,
     },
-    /// Status said `healthy` although the loss of one node would have stopped a group.
+    /// The status was `healthy` although the loss of one node would have made a group unavailable.
     FalselyHealthy {
         /// The node that reported the status.
         node: u16,
-        /// When the status was requested.
+        /// The time at which the status was requested.
         #[serde(rename = "asked")]
         requested_at: Duration,
         /// The node whose loss would have stopped the group.
         critical: u16,
     },
-    /// Two replicas of one group hold different things.
+    /// Two replicas of the same group have different state.
     #[serde(rename = "replicas-differ")]
     ReplicasDiverged {
-        /// Of which group.
+        /// The affected Raft group.
         group: u32,
-        /// On which nodes.
+        /// The nodes that host the two replicas.
         nodes: [u16; 2],
     },
-    /// Blobs that a replica holds are not whole on its node's disk.
+    /// Blobs that a replica references are missing or incomplete on its node's disk.
     #[serde(rename = "blobs-lacking")]
     BlobsMissing {
-        /// Of which group.
+        /// The affected Raft group.
         group: u32,
-        /// On which node.
+        /// The node that hosts the replica.
         node: u16,
-        /// How many.
+        /// The number of missing or incomplete blobs.
         #[serde(rename = "lacking")]
         missing_blobs: u64,
     },
     /// A node logged an error that the profile does not expect.
     #[serde(rename = "logged")]
     UnexpectedError {
-        /// The node.
+        /// The node that logged the error.
         node: u16,
-        /// The line.
+        /// The log line.
         line: String,
     },
-    /// A node uses more than it should after everything has settled.
+    /// A node's resource usage exceeded its limit after the cluster had settled.
     #[serde(rename = "not-back-to-baseline")]
     ResourceLeak {
-        /// The node.
+        /// The affected node.
         node: u16,
-        /// Of what.
+        /// The name of the resource.
         resource: &'static str,
-        /// The most it should be.
+        /// The maximum allowed usage.
         #[serde(rename = "bound")]
         limit: u64,
-        /// What it is.
+        /// The measured usage.
         #[serde(rename = "used")]
         usage: u64,
     },
-    /// A fault's remedy did not bring the nodes back.
+    /// A recovery action, such as a restart, or a change to the cluster did not complete.
     #[serde(rename = "not-back")]
     RecoveryFailed {
-        /// The remedy.
+        /// A description of the action that failed.
         fault: String,
-        /// What was seen.
+        /// The reason for the failure.
         #[serde(rename = "why")]
         reason: String,
     },
 }
 
-/// Why a check cannot say that all is well.
+/// A reason why a check is inconclusive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "doubt", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum CoverageGap {
-    /// There was nothing to look at.
+    /// The history contained nothing for the check to examine.
     #[serde(rename = "saw-nothing")]
     NoObservations,
-    /// A fault that the profile demands was not installed as often as it demands.
+    /// A fault was installed less often than the profile requires.
     NotInstalled {
-        /// Its kind.
+        /// The kind of fault.
         fault: String,
-        /// How often it is demanded.
+        /// The number of times that the profile requires the fault.
         #[serde(rename = "wanted")]
         required: u32,
-        /// How often it was installed.
+        /// The number of times that the fault was installed.
         installed: u32,
-        /// Why not, the first time that it was not.
+        /// The reason why the first unsuccessful injection failed.
         #[serde(rename = "why")]
         reason: Option<String>,
     },
-    /// No fault hit a node in that role.
+    /// No fault affected a node in the given role.
     #[serde(rename = "never-hit")]
     RoleNotTargeted {
-        /// The role.
+        /// The Raft role: `leader` or `follower`.
         role: &'static str,
     },
 }
 
-/// What a check, or all of them, say.
+/// The result of one check or of a whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Validity {
-    /// Everything that was promised was kept.
+    /// All checked guarantees held.
     Valid,
-    /// Nothing broken was seen, and not enough was seen to say that nothing is. It never passes.
+    /// No anomaly was found, but there was too little evidence to rule one out. Never counts as a
+    /// pass.
     Unknown,
-    /// A promise was broken.
+    /// At least one guarantee was violated.
     Invalid,
 }
 
 impl Validity {
-    /// The exit status of a program that judged so.
+    /// Returns the process exit status for this result: 0 valid, 1 invalid, 2 unknown.
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Valid => 0,
@@ -318,27 +322,27 @@ impl fmt::Display for Validity {
 /// The outcome of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct CheckResult {
-    /// Its name.
+    /// The name of the check, as shown in reports.
     pub name: &'static str,
-    /// How many things it looked at; zero is no pass.
+    /// The number of items that were checked. The check does not pass if this is 0.
     #[serde(rename = "counted")]
     pub checked_count: u64,
-    /// How many are broken.
+    /// The total number of anomalies found.
     #[serde(rename = "broken")]
     pub anomaly_count: u64,
-    /// Seen more than once, within what is promised.
+    /// The number of tolerated occurrences, such as redeliveries or expected log errors.
     #[serde(rename = "repeated")]
     pub repeat_count: u64,
-    /// The first of the broken ones.
+    /// The first anomalies found, up to a limit of 20.
     #[serde(rename = "findings")]
     pub anomalies: Vec<Anomaly>,
-    /// Why it cannot say that all is well, though it found nothing broken.
+    /// The reasons why the check is inconclusive even if it found no anomaly.
     #[serde(rename = "doubts")]
     pub coverage_gaps: Vec<CoverageGap>,
 }
 
 impl CheckResult {
-    /// A check that has looked at nothing yet.
+    /// Creates an empty result for the check called `name`.
     pub(crate) fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -350,7 +354,7 @@ impl CheckResult {
         }
     }
 
-    /// Adds a broken promise.
+    /// Counts an anomaly, and records it unless the list is full.
     pub(crate) fn add_anomaly(&mut self, anomaly: Anomaly) {
         self.anomaly_count += 1;
         if self.anomalies.len() < MAX_RECORDED_ANOMALIES {
@@ -358,12 +362,12 @@ impl CheckResult {
         }
     }
 
-    /// Adds a reason not to be sure.
+    /// Records a reason why the check is inconclusive.
     pub(crate) fn add_coverage_gap(&mut self, gap: CoverageGap) {
         self.coverage_gaps.push(gap);
     }
 
-    /// What it says.
+    /// Returns whether the check is valid, invalid or inconclusive.
     pub fn validity(&self) -> Validity {
         match (self.anomaly_count, self.checked_count) {
             (1.., _) => Validity::Invalid,
@@ -372,7 +376,7 @@ impl CheckResult {
         }
     }
 
-    /// Whether it looked at enough and found nothing broken.
+    /// Returns `true` if the check had enough evidence and found no anomaly.
     pub fn passed(&self) -> bool {
         self.validity() == Validity::Valid
     }
@@ -381,31 +385,31 @@ impl CheckResult {
 /// The outcome of all checks of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Verdict {
-    /// Each check.
+    /// The result of each check.
     pub checks: Vec<CheckResult>,
-    /// How long traffic stood still after each fault.
+    /// The downtime measured after each fault.
     #[serde(rename = "pauses")]
     pub downtimes: Vec<Downtime>,
 }
 
 impl Verdict {
-    /// What all checks say together: the worst of them, and nothing without any.
+    /// Returns the worst result among all checks, or unknown if there are none.
     pub fn validity(&self) -> Validity {
         self.checks.iter().map(CheckResult::validity).max().unwrap_or(Validity::Unknown)
     }
 
-    /// Whether every check passed.
+    /// Returns `true` if every check passed.
     pub fn passed(&self) -> bool {
         self.validity() == Validity::Valid
     }
 
-    /// Whether a promise was broken that a machine which is merely slow does not break.
+    /// Returns `true` if a check found an anomaly that a slow machine cannot explain.
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
         failed.any(|check| !["liveness", "answered", "logs", "resources"].contains(&check.name))
     }
 
-    /// All findings that were kept.
+    /// Returns the recorded anomalies of all checks.
     pub fn anomalies(&self) -> impl Iterator<Item = &Anomaly> {
         self.checks.iter().flat_map(|check| &check.anomalies)
     }
@@ -417,11 +421,11 @@ impl fmt::Display for Verdict {
             let label = match check.validity() {
                 Validity::Valid => "ok",
                 Validity::Unknown => "UNKNOWN",
-                Validity::Invalid => "BROKEN",
+                Validity::Invalid => "INVALID",
             };
             writeln!(
                 f,
-                "{:<12} {label}: {} looked at, {} broken, {} repeated",
+                "{:<12} {label}: {} checked, {} anomalies, {} tolerated",
                 check.name, check.checked_count, check.anomaly_count, check.repeat_count
             )?;
             for anomaly in &check.anomalies {

@@ -1,21 +1,22 @@
-//! Where the nodes of a cluster listen.
+//! The loopback addresses of a local cluster's nodes.
 //!
-//! Node i has the address 127.20.0.i, so that what goes between two nodes can be told from all else.
-//! Where links are impaired its peers know it as 127.20.9.i ([`crate::faults::Links`]).
+//! Node `i` listens on `127.20.0.i`, so traffic between two nodes can be distinguished from all
+//! other traffic. If links are proxied ([`crate::faults::Links`]), its peers reach it at
+//! `127.20.9.i`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The most nodes that a cluster is formed of: the largest one that is tested.
+/// The maximum number of nodes in a new cluster. Larger clusters are not tested.
 pub(super) const MAX_INITIAL_NODES: u16 = 5;
-/// The most nodes at a time: one joins before another leaves.
+/// The maximum number of nodes at any time, which lets one node join before another leaves.
 pub(super) const MAX_NODES: u16 = MAX_INITIAL_NODES + 1;
 
-/// Where a node itself listens.
+/// Returns the IP address that a node listens on.
 pub fn node_ip(id: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(127, 20, 0, id as u8))
 }
 
-/// Where the proxy in front of a node listens.
+/// Returns the IP address of the proxy in front of a node.
 pub fn proxy_ip(id: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(127, 20, 9, id as u8))
 }

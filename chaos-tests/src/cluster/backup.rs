@@ -1,4 +1,4 @@
-//! A backup of the running cluster, and a new one that is made of it: by the commands that an operator has for it.
+//! Backs up and restores a local cluster, using the same commands as an operator.
 
 use std::{fs, path::PathBuf};
 
@@ -8,10 +8,10 @@ use tokio::task::spawn_blocking;
 use super::{LocalCluster, run_checked};
 
 impl LocalCluster {
-    /// Copies the running cluster.
+    /// Backs up the running cluster, replacing any previous backup.
     ///
     /// # Errors
-    /// When it cannot be copied.
+    /// Returns an error if the previous backup cannot be removed or `heliograph backup` fails.
     pub async fn back_up(&mut self) -> Result<()> {
         let [backup_dir, keys_dir] = self.backup_dirs();
         for old in [&backup_dir, &keys_dir].into_iter().filter(|old| old.exists()) {
@@ -27,19 +27,20 @@ impl LocalCluster {
             .arg(backup_dir)
             .arg("--keys")
             .arg(keys_dir);
-        spawn_blocking(move || run_checked(&mut command))
-            .await
-            .context("a backup was not waited for")?
+        spawn_blocking(move || run_checked(&mut command)).await.context("the backup task failed")?
     }
 
-    /// Ends the cluster with all that it has, and makes the disks of a new one of the last backup, for the same
-    /// addresses. Its nodes do not run yet.
+    /// Kills all nodes, wipes their disks and restores the last backup as a new cluster with the
+    /// same addresses. Does not start the nodes.
     ///
     /// # Errors
-    /// When there is no backup, or a disk cannot be made of it.
+    /// Returns an error if there is no backup or a node's data directory cannot be restored.
     pub async fn restore(&mut self) -> Result<()> {
         let [backup_dir, keys_dir] = self.backup_dirs();
-        ensure!(backup_dir.join("manifest.json").exists(), "there is no backup");
+        ensure!(
+            backup_dir.join("manifest.json").exists(),
+            "cannot restore: no backup has been taken"
+        );
         let ids = self.ids();
         let running: Vec<u16> = ids.iter().copied().filter(|id| self.is_running(*id)).collect();
         self.kill(&running).await?;
@@ -53,12 +54,12 @@ impl LocalCluster {
             command.arg("--config").arg(&self.node(id)?.config);
             spawn_blocking(move || run_checked(&mut command))
                 .await
-                .context("a restore was not waited for")??;
+                .context("the restore task failed")??;
         }
         Ok(())
     }
 
-    /// Where the backup lies, and its keys.
+    /// Returns the directories of the backup and of its keys.
     fn backup_dirs(&self) -> [PathBuf; 2] {
         ["backup", "backup-keys"].map(|name| self.data_dir().join(name))
     }

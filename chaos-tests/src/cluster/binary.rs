@@ -1,4 +1,4 @@
-//! Where the binary under test is.
+//! Finds or builds the `heliograph` binary under test.
 
 use std::{
     ffi::OsStr,
@@ -9,20 +9,26 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Names the binary to test, in place of one that is built.
+/// The environment variable that selects a prebuilt binary to test.
 const BINARY_ENV_VAR: &str = "HELIOGRAPH_BIN";
-/// The workspace this program was built from, if it is still there.
+/// The manifest of the workspace that this program was built from. The file may no longer exist.
 const WORKSPACE_MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
 
-/// The `heliograph` binary: `HELIOGRAPH_BIN`, or the one beside this executable, which is built
-/// (in the same profile) on the first call where the source tree is still there.
+/// Returns the path of the `heliograph` binary to test.
+///
+/// Uses `HELIOGRAPH_BIN` if it is set, and otherwise the binary next to this executable. If the
+/// source tree is available, the first call builds that binary with the same Cargo profile.
 ///
 /// # Errors
-/// When there is none and it cannot be built.
+/// Returns an error if the binary does not exist or the build fails.
 pub fn heliograph_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os(BINARY_ENV_VAR) {
         let path = PathBuf::from(path);
-        ensure!(path.is_file(), "{BINARY_ENV_VAR} is {}, which is no file", path.display());
+        ensure!(
+            path.is_file(),
+            "{BINARY_ENV_VAR} is set to {}, which is not a file",
+            path.display()
+        );
         return Ok(path);
     }
     static CACHED_PATH: OnceLock<PathBuf> = OnceLock::new();
@@ -33,20 +39,22 @@ pub fn heliograph_binary() -> Result<PathBuf> {
     Ok(CACHED_PATH.get_or_init(|| path).clone())
 }
 
-/// Where runs keep their data: beside the executables of a build, so on a real disk and not in a
-/// `tmpfs`; for a program that was brought elsewhere, below the current directory.
+/// Returns the directory for the data of test runs, creating it if needed.
+///
+/// Inside a Cargo target directory it is next to the executables, so that it is on a real disk and
+/// not a `tmpfs`. Otherwise it is under the current directory.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Returns an error if the directory cannot be created.
 pub fn run_directory() -> Result<PathBuf> {
     let bin_dir = executable_directory()?;
     let base = match target_directory(&bin_dir) {
         Some(_) => bin_dir,
-        None => std::env::current_dir().context("there is no current directory")?,
+        None => std::env::current_dir().context("cannot determine the current directory")?,
     };
     let dir = base.join("chaos-runs");
     std::fs::create_dir_all(&dir).with_context(|| {
-        format!("cannot make {}: change to a directory that you may write to", dir.display())
+        format!("cannot create {}: run this command from a writable directory", dir.display())
     })?;
     Ok(dir)
 }
@@ -60,14 +68,14 @@ fn find_or_build(bin_dir: &Path, workspace: &Path) -> Result<PathBuf> {
     }
     ensure!(
         path.is_file(),
-        "there is no {}: name the build under test with --bin or {BINARY_ENV_VAR}",
+        "{} does not exist: specify the binary to test with --bin or {BINARY_ENV_VAR}",
         path.display()
     );
     Ok(path)
 }
 
 fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
-    // Each profile has a directory of its name, but for that of `cargo run`.
+    // The directory is named after the Cargo profile, except for the default `dev` profile.
     let profile: &[&str] = match directory.file_name().and_then(|name| name.to_str()) {
         Some("release") => &["--release"],
         Some("dist") => &["--profile", "dist", "--features", "jemalloc"],
@@ -87,13 +95,14 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
         .arg(target)
         .status()
         .context("cannot run cargo")?;
-    ensure!(status.success(), "cargo could not build the heliograph binary");
+    ensure!(status.success(), "`cargo build` failed for the heliograph binary");
     Ok(())
 }
 
-/// Whether cargo tells a program by this variable which crate it is of. Build scripts look at some: with them `ring` would
-/// pass for changed, and be built anew with all that stands on it, here and again by the next command of whoever has
-/// run a test.
+/// Returns `true` if Cargo sets this variable to describe the current package.
+///
+/// Some build scripts depend on these variables. If a nested build inherited them, Cargo would
+/// rebuild `ring` and all its dependents, and again on the developer's next build.
 fn is_cargo_package_var(variable: &OsStr) -> bool {
     let name = variable.to_string_lossy();
     name == "OUT_DIR"
@@ -102,18 +111,22 @@ fn is_cargo_package_var(variable: &OsStr) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
-/// The target directory whose executables lie in `directory`, which cargo locks while it builds. (It marks the
-/// target directory only where it made it.)
+/// Returns the Cargo target directory that contains `directory`, if any. Detects it by Cargo's lock
+/// file, because Cargo tags a target directory only if it created it.
 fn target_directory(directory: &Path) -> Option<&Path> {
     directory.parent().filter(|_| directory.join(".cargo-lock").is_file())
 }
 
-/// Where this executable is, or above its `deps`: in a build `target/debug` or `target/dist`.
+/// Returns the directory of this executable, or the parent of `deps` or `examples`. In a build this
+/// is, for example, `target/debug`.
 fn executable_directory() -> Result<PathBuf> {
-    let current_exe = std::env::current_exe().context("cannot find this program's own file")?;
-    let mut directory = current_exe.parent().context("an executable is in a directory")?;
+    let current_exe =
+        std::env::current_exe().context("cannot find the path of the current executable")?;
+    let mut directory =
+        current_exe.parent().context("the executable's path has no parent directory")?;
     if directory.ends_with("deps") || directory.ends_with("examples") {
-        directory = directory.parent().context("deps is in a directory")?;
+        directory =
+            directory.parent().context("the `deps` or `examples` directory has no parent")?;
     }
     Ok(directory.to_owned())
 }
@@ -140,7 +153,8 @@ mod tests {
         assert!(target_directory(&directory).is_some(), "{}", directory.display());
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(target_directory(dir.path()), None);
-        // No source, no target directory: what lies beside is taken, or its lack is said.
+        // Without a source tree, the binary in the directory is used, and a missing one is an
+        // error.
         let missing_manifest = dir.path().join("Cargo.toml");
         let error = find_or_build(dir.path(), &missing_manifest).unwrap_err();
         assert!(error.to_string().contains("--bin"), "{error}");

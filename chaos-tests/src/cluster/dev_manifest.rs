@@ -1,4 +1,4 @@
-//! `cluster.json`, as `heliograph dev` writes it once all nodes are ready.
+//! Parses `cluster.json`, which `heliograph dev` writes once all nodes are ready.
 
 use std::{
     net::SocketAddr,
@@ -8,24 +8,24 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
-/// What is known of a node.
+/// The addresses and file locations of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its id.
+    /// The node id.
     pub id: u16,
-    /// The process that was started first.
+    /// The id of the node's original process, before any restart.
     pub pid: u32,
-    /// Where it serves clients.
+    /// The address of the client listener.
     pub http: SocketAddr,
-    /// Where it serves radios, if it does.
+    /// The address of the MQTT listener for radios, if enabled.
     pub mqtt: Option<SocketAddr>,
-    /// Where it serves operators, if that is known.
+    /// The address of the admin listener, if known.
     pub admin: Option<SocketAddr>,
-    /// Its data.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// Its configuration.
+    /// The node's configuration file.
     pub config: PathBuf,
-    /// Its log.
+    /// The node's log file.
     pub log: PathBuf,
 }
 
@@ -46,23 +46,32 @@ struct NodeEntry {
     log: PathBuf,
 }
 
-/// Reads the file; nothing when it is not there yet.
+/// Reads the nodes from a `cluster.json` file. Returns `None` if the file does not exist yet.
 ///
 /// # Errors
-/// When it is not as agreed.
+/// Returns an error if the file is unreadable, malformed or has an unsupported format version.
 pub fn read(path: &Path) -> Result<Option<Vec<NodeInfo>>> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
     };
     let manifest: Manifest = serde_json::from_slice(&bytes)
-        .with_context(|| format!("{} is not as agreed", path.display()))?;
-    ensure!(manifest.format == 1, "{} has format {}", path.display(), manifest.format);
+        .with_context(|| format!("cannot parse {}", path.display()))?;
+    ensure!(
+        manifest.format == 1,
+        "{} has unsupported format version {}",
+        path.display(),
+        manifest.format
+    );
     let node = |entry: NodeEntry| {
-        let address = entry.http_url.strip_prefix("http://").context("a node without http://")?;
-        let http = address.trim_end_matches('/').parse().context("a node without an address")?;
+        let address = entry
+            .http_url
+            .strip_prefix("http://")
+            .context("`http_url` does not start with http://")?;
+        let http =
+            address.trim_end_matches('/').parse().context("`http_url` has an invalid address")?;
         let mqtt = entry.mqtt_url.as_ref().and_then(|url| url.strip_prefix("mqtt://"));
-        let mqtt = mqtt.map(str::parse).transpose().context("radios have no address")?;
+        let mqtt = mqtt.map(str::parse).transpose().context("`mqtt_url` has an invalid address")?;
         let NodeEntry { id, pid, data_dir, config, log, .. } = entry;
         Ok(NodeInfo { id, pid, http, mqtt, admin: None, data_dir, config, log })
     };

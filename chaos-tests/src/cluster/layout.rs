@@ -1,6 +1,7 @@
-//! What lies in the directory of a cluster: certificates, the operators' token, a configuration a node.
+//! Creates a local cluster's directory: certificates, the admin token and one configuration file
+//! per node.
 //!
-//! Ports are the same on all nodes.
+//! All nodes use the same ports, each on its own IP address.
 
 use std::{
     fs,
@@ -18,17 +19,19 @@ use super::{
 };
 use crate::wire::TlsMode;
 
-/// What clients, peers, operators and radios are served at, counted from the block's first port.
+/// Offsets of the client, peer, admin and MQTT ports from the first port of the block.
 const HTTP_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 1;
 const ADMIN_PORT_OFFSET: u16 = 2;
 const MQTT_PORT_OFFSET: u16 = 3;
-/// How many ports a cluster takes.
+/// The number of ports that a cluster uses.
 pub(super) const PORT_COUNT: u16 = 4;
-/// The token of the operators of clusters that live for minutes on loopback.
+/// The admin token. A fixed value is safe because test clusters are short-lived and listen only on
+/// loopback.
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// Of `limits`, as TOML: all clients are new, and come from one address.
+/// TOML values that lift the `[limits]` on new devices and single addresses. In tests, all clients
+/// are new and share one address.
 ///
 /// The generated configuration uses the key names of release 0.2. Upgrade scenarios give the same
 /// file to a 0.2 binary, which rejects newer names.
@@ -40,7 +43,7 @@ pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("connections-by-address", "0"),
 ];
 
-/// The directory of a cluster.
+/// The files and addresses of a local cluster.
 #[derive(Debug)]
 pub(super) struct ClusterLayout {
     dir: PathBuf,
@@ -54,7 +57,8 @@ pub(super) struct ClusterLayout {
 }
 
 impl ClusterLayout {
-    /// Makes certificates and configurations for nodes 1 to `nodes`.
+    /// Creates the cluster's directory with certificates and configuration files for nodes 1 to
+    /// `options.nodes`.
     pub(super) fn create(
         dir: &Path,
         binary: &Path,
@@ -65,7 +69,7 @@ impl ClusterLayout {
             *options;
         ensure!(
             (1..=MAX_INITIAL_NODES).contains(&nodes),
-            "a cluster has 1 to {MAX_INITIAL_NODES} nodes"
+            "a cluster must have between 1 and {MAX_INITIAL_NODES} nodes"
         );
         fs::create_dir_all(dir)?;
         let token_path = dir.join(ADMIN_TOKEN_FILE);
@@ -86,7 +90,8 @@ impl ClusterLayout {
         Ok(layout)
     }
 
-    /// Makes certificates and configurations of a cluster of its own, in place of those that are there.
+    /// Generates a new cluster id, certificates and configuration files, replacing any existing
+    /// ones.
     pub(super) fn init_cluster(&mut self, binary: &Path) -> Result<()> {
         let tls_dir = self.tls_dir();
         if tls_dir.exists() {
@@ -100,13 +105,14 @@ impl ClusterLayout {
         run_checked(&mut command)?;
         let cluster_file: toml::Table =
             fs::read_to_string(tls_dir.join("cluster.toml"))?.parse()?;
-        self.cluster_id = find_cluster_id(&cluster_file).context("the roster has no cluster id")?;
+        self.cluster_id =
+            find_cluster_id(&cluster_file).context("cluster.toml contains no cluster id")?;
         self.members.iter().try_for_each(|id| self.write_config(*id))
     }
 
-    /// Signs and configures one node more, where that was not done before.
+    /// Writes the configuration of an additional node, and issues its certificate if it has none.
     pub(super) fn provision_node(&self, binary: &Path, id: u16) -> Result<()> {
-        ensure!((1..=MAX_NODES).contains(&id), "nodes are numbered up to {MAX_NODES}");
+        ensure!((1..=MAX_NODES).contains(&id), "node ids must be between 1 and {MAX_NODES}");
         let tls_dir = self.tls_dir();
         if !tls_dir.join(format!("node-{id}.crt")).exists() {
             let mut command = Command::new(binary);
@@ -120,7 +126,8 @@ impl ClusterLayout {
         self.write_config(id)
     }
 
-    /// What is known of a node before it runs.
+    /// Returns a node's addresses and file locations. The process id is 0 until the node is
+    /// started.
     pub(super) fn node(&self, id: u16) -> NodeInfo {
         let dir = self.node_dir(id);
         NodeInfo {
@@ -135,7 +142,7 @@ impl ClusterLayout {
         }
     }
 
-    /// What clients must speak, and whom they trust.
+    /// Returns the TLS settings that clients need, including the certificate authority to trust.
     pub(super) fn security(&self) -> Result<TlsMode> {
         match self.client_protocol {
             ClientProtocol::Plain => Ok(TlsMode::Plain),
@@ -145,17 +152,17 @@ impl ClusterLayout {
         }
     }
 
-    /// The id of a node that joins.
+    /// Returns the id reserved for a node that joins later.
     pub(super) fn spare_node_id(&self) -> u16 {
         self.members.len() as u16 + 1
     }
 
-    /// The ids of the first members.
+    /// Returns the ids of the initial members.
     pub(super) fn members(&self) -> &[u16] {
         &self.members
     }
 
-    /// Where a node's peers reach it.
+    /// Returns the address at which peers reach a node.
     pub(super) fn peer_address(&self, id: u16) -> SocketAddr {
         let ip = match self.peer_network {
             PeerNetwork::Direct => node_ip(id),
@@ -164,24 +171,24 @@ impl ClusterLayout {
         SocketAddr::new(ip, self.first_port + PEER_PORT_OFFSET)
     }
 
-    /// Where a node stands; empty without zones.
+    /// Returns a node's zone, or an empty string if the cluster has no zones.
     pub(super) fn zone(&self, id: u16) -> String {
         (id - 1)
             .checked_rem(self.zones)
             .map_or_else(String::new, |index| format!("zone-{}", index + 1))
     }
 
-    /// The folder of `init-tls`.
+    /// Returns the directory that `init-tls` writes to.
     pub(super) fn tls_dir(&self) -> PathBuf {
         self.dir.join("tls")
     }
 
-    /// What the operators' requests carry.
+    /// Returns the bearer token for admin requests.
     pub(super) fn admin_token() -> &'static str {
         ADMIN_TOKEN
     }
 
-    /// Where that lies for commands.
+    /// Returns the path of the admin token file, for use with CLI commands.
     pub(super) fn admin_token_file(&self) -> PathBuf {
         self.dir.join(ADMIN_TOKEN_FILE)
     }
@@ -252,12 +259,12 @@ impl ClusterLayout {
     }
 }
 
-/// A node as `init-tls` takes it.
+/// Formats a node's id and addresses as an argument for `init-tls`.
 fn init_tls_node_arg(id: u16) -> String {
     format!("{id}={},{}", node_ip(id), proxy_ip(id))
 }
 
-/// The cluster's id: 32 hexadecimal digits, wherever the roster has it.
+/// Finds the cluster id (32 hexadecimal digits) anywhere in the parsed `cluster.toml`.
 fn find_cluster_id(table: &toml::Table) -> Option<String> {
     table.values().find_map(|value| match value {
         toml::Value::String(text) if text.len() == 32 => Some(text.clone()),
@@ -266,9 +273,9 @@ fn find_cluster_id(table: &toml::Table) -> Option<String> {
     })
 }
 
-/// Runs a command, which must end with 0.
+/// Runs a command and returns an error with its stderr if it exits with a nonzero status.
 pub(crate) fn run_checked(command: &mut Command) -> Result<()> {
-    let output = command.output().context("the binary cannot be run")?;
+    let output = command.output().context("cannot run the command")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {stderr}");
     Ok(())

@@ -1,4 +1,4 @@
-//! A cluster on this machine: processes of `heliograph serve`, children of this one.
+//! A cluster of `heliograph serve` child processes on the local machine.
 
 use std::{
     collections::BTreeMap,
@@ -32,25 +32,26 @@ use crate::{
     wire::{ClientEndpoint, TlsMode},
 };
 
-/// How long processes may take to end: their own 10 s and 13 s, and a little.
+/// Maximum time to wait for a graceful shutdown. Covers the node's own deadlines of 10 s and 13 s,
+/// plus a margin.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a killed process may take to be gone; the kernel frees its memory first.
+/// Maximum time to wait for a killed process to exit. The kernel must free its memory first.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a condition is looked at that tells nobody of itself.
+/// The interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long one question to `/readyz` may take.
+/// The timeout of one `/readyz` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Keeps the data of every run when set.
+/// The environment variable that, if set, keeps the data directory of every run.
 const KEEP_DATA_ENV_VAR: &str = "HELIOGRAPH_CHAOS_KEEP";
 
-/// How many clusters a test process runs at a time. Half of their time they wait, for faults to last and for
-/// nodes to come back; more of them would measure each other on two cores.
+/// The maximum number of concurrent clusters in one test process. A cluster spends half its time
+/// waiting for faults and restarts. More clusters would distort each other's timing on 2 cores.
 const MAX_CONCURRENT_CLUSTERS: usize = 2;
 static CLUSTER_PERMITS: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(MAX_CONCURRENT_CLUSTERS)));
 
-/// What nodes with faulty disks are set to: files as small, and checkpoints and snapshots as often,
-/// that a short run has them all.
+/// Settings for nodes with faulty disks. Small log segments and frequent checkpoints and snapshots
+/// make a short run exercise all three.
 const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
@@ -58,22 +59,22 @@ const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "2MiB"),
 ];
 
-/// A cluster whose processes are gone when it is dropped, panics included.
+/// A local cluster whose processes are killed when it is dropped, even during a panic.
 #[derive(Debug)]
 pub struct LocalCluster {
     options: ClusterOptions,
     pub(super) layout: ClusterLayout,
     security: TlsMode,
     nodes: Vec<NodeInfo>,
-    /// Those that have left.
+    /// Nodes that have left the cluster.
     removed_nodes: BTreeMap<u16, NodeInfo>,
     running: BTreeMap<u16, Process>,
     disks: BTreeMap<u16, FaultyDisk>,
     clocks: BTreeMap<u16, FaultyClock>,
     links: Option<LinkProxies>,
-    /// The files with the tokens of nodes that join or begin anew.
+    /// The join token files of nodes that are joining or being replaced.
     pub(super) join_tokens: BTreeMap<u16, PathBuf>,
-    /// What each node is started from.
+    /// The binary that each node runs.
     binaries: BTreeMap<u16, PathBuf>,
     dir: TempDir,
     keep_logs: bool,
@@ -82,10 +83,10 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts a cluster on a fresh directory and waits until every node is ready.
+    /// Starts a cluster in a new directory and waits until every node is ready.
     ///
     /// # Errors
-    /// When the binary cannot be built, or the cluster is not ready in time.
+    /// Returns an error if the binary cannot be built or the cluster is not ready in time.
     pub async fn start(options: ClusterOptions) -> Result<Self> {
         let permit = CLUSTER_PERMITS.clone().acquire_owned().await?;
         let binary = match &options.binary {
@@ -100,7 +101,7 @@ impl LocalCluster {
         let links = match options.peer_network {
             PeerNetwork::Direct => None,
             PeerNetwork::Proxied => {
-                // With one for a node that joins later.
+                // Include a proxy for the node that may join later.
                 let ids = 1..=layout.spare_node_id();
                 let links = ids.map(|id| (id, layout.peer_address(id))).collect();
                 let links = LinkProxies::start(links).await?;
@@ -136,10 +137,10 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Puts a node on a disk and a clock that can fail, where that is asked for.
+    /// Sets up a node's faulty disk and faulty clock, if the options enable them.
     fn set_up_fault_injection(&mut self, id: u16) -> Result<()> {
         let data_dir = self.node(id)?.data_dir.clone();
-        let node_dir = data_dir.parent().context("a node has a directory")?;
+        let node_dir = data_dir.parent().context("the data directory has no parent directory")?;
         if let DiskMode::Faulty { .. } = self.options.disks {
             self.disks.insert(id, FaultyDisk::new(&data_dir, node_dir)?);
         }
@@ -149,7 +150,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Makes all that a node needs that is to join; answers where its peers will reach it.
+    /// Prepares the files of a node that is about to join, and returns its peer address.
     pub(super) fn provision_node(&mut self, id: u16) -> Result<SocketAddr> {
         let binary = self.initial_binary()?;
         self.layout.provision_node(&binary, id)?;
@@ -161,21 +162,22 @@ impl LocalCluster {
         Ok(self.layout.peer_address(id))
     }
 
-    /// Node `id` has left and does not run: its disk is for somebody else.
+    /// Wipes the disk of a stopped node that has left the cluster, and removes it from the node
+    /// list.
     pub(super) fn decommission_node(&mut self, id: u16) -> Result<()> {
         self.wipe_disk(id)?;
         let index = self.nodes.iter().position(|node| node.id == id);
-        let node = self.nodes.remove(index.with_context(|| format!("no node {id}"))?);
+        let node = self.nodes.remove(index.with_context(|| format!("unknown node {id}"))?);
         self.removed_nodes.insert(id, node);
         Ok(())
     }
 
-    /// Those that were there once, and those that are: all that have a log.
+    /// Returns all current and former nodes, which are all the nodes that have a log file.
     pub fn all_known_nodes(&self) -> Vec<NodeInfo> {
         self.nodes.iter().chain(self.removed_nodes.values()).cloned().collect()
     }
 
-    /// The node that may join: it is none of the founders.
+    /// Returns the spare node, which is not an initial member and can join later.
     pub fn spare_node(&self) -> NodeInfo {
         self.layout.node(self.layout.spare_node_id())
     }
@@ -188,113 +190,115 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// The ids of all nodes, running or not.
+    /// Returns the ids of all current nodes, whether running or not.
     pub fn ids(&self) -> Vec<u16> {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// The disk of node `id`.
+    /// Returns the faulty disk of node `id`.
     ///
     /// # Errors
-    /// When it is one that cannot be made to fail.
+    /// Returns an error if disk fault injection is not enabled for the node.
     pub fn disk(&self, id: u16) -> Result<&FaultyDisk> {
         self.disks.get(&id).with_context(|| match disk::preload_library() {
             Err(error) => format!("{error:#}"),
-            Ok(_) => format!("node {id} has no disk that can fail"),
+            Ok(_) => format!("disk fault injection is not enabled for node {id}"),
         })
     }
 
-    /// The wall clock of node `id`.
+    /// Returns the faulty wall clock of node `id`.
     ///
     /// # Errors
-    /// When it is that of the machine.
+    /// Returns an error if clock fault injection is not enabled for the node.
     pub fn clock(&self, id: u16) -> Result<&FaultyClock> {
-        self.clocks.get(&id).with_context(|| format!("node {id} has no clock that can be wrong"))
+        self.clocks
+            .get(&id)
+            .with_context(|| format!("clock fault injection is not enabled for node {id}"))
     }
 
-    /// What is between the nodes.
+    /// Returns the proxies on the links between nodes.
     ///
     /// # Errors
-    /// When they talk straight to each other.
+    /// Returns an error if the nodes connect to each other directly.
     pub fn links(&self) -> Result<&LinkProxies> {
-        self.links.as_ref().context("the nodes talk straight to each other")
+        self.links.as_ref().context("links between nodes are not proxied")
     }
 
-    /// Everything on the disk of node `id`, which does not run, is gone.
+    /// Deletes all data of node `id`, which must not be running.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    /// Returns an error if the node is unknown or its files cannot be deleted.
     pub fn wipe_disk(&mut self, id: u16) -> Result<()> {
         power_cut::clear_dir(&self.node(id)?.data_dir)?;
         self.disks.get(&id).map_or(Ok(()), |disk| power_cut::clear_dir(&disk.shadow_dir))
     }
 
-    /// A hold on the process of node `id`.
+    /// Returns a handle for sending signals to the process of node `id`.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Returns an error if the node is not running.
     pub fn process_handle(&self, id: u16) -> Result<ProcessHandle> {
-        self.running.get(&id).with_context(|| format!("node {id} does not run"))?.handle()
+        self.running.get(&id).with_context(|| format!("node {id} is not running"))?.handle()
     }
 
-    /// The binary that the nodes were started with first.
+    /// Returns the binary that the cluster was first started with.
     ///
     /// # Errors
-    /// When it cannot be built.
+    /// Returns an error if the binary cannot be found or built.
     pub fn initial_binary(&self) -> Result<PathBuf> {
         self.options.binary.clone().map_or_else(heliograph_binary, Ok)
     }
 
-    /// From its next start on, node `id` is this binary.
+    /// Sets the binary that node `id` runs from its next start.
     pub fn set_binary(&mut self, id: u16, binary: &Path) {
         self.binaries.insert(id, binary.to_owned());
     }
 
-    /// All nodes, running or not, in the order of their ids.
+    /// Returns all current nodes in order of id, whether running or not.
     pub fn nodes(&self) -> &[NodeInfo] {
         &self.nodes
     }
 
-    /// Where the nodes serve clients.
+    /// Returns the client address of each node.
     pub fn client_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.http).collect()
     }
 
-    /// The client ports of the nodes.
+    /// Returns the client endpoint of each node, including its TLS settings.
     pub fn endpoints(&self) -> Vec<ClientEndpoint> {
         self.nodes.iter().map(|node| self.endpoint(node)).collect()
     }
 
-    /// The client port of a node.
+    /// Returns the client endpoint of a node, including its TLS settings.
     pub(super) fn endpoint(&self, node: &NodeInfo) -> ClientEndpoint {
         ClientEndpoint { addr: node.http, tls: self.security.clone() }
     }
 
-    /// What is known of node `id`.
+    /// Returns the addresses and file locations of node `id`.
     ///
     /// # Errors
-    /// When there is no such node.
+    /// Returns an error if the node is unknown.
     pub fn node(&self, id: u16) -> Result<&NodeInfo> {
-        self.nodes.iter().find(|node| node.id == id).with_context(|| format!("no node {id}"))
+        self.nodes.iter().find(|node| node.id == id).with_context(|| format!("unknown node {id}"))
     }
 
-    /// What node `id` uses now.
+    /// Returns the current resource usage of node `id`.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Returns an error if the node is not running.
     pub fn usage(&self, id: u16) -> Result<ProcessUsage> {
-        self.running.get(&id).context("the node does not run")?.usage()
+        self.running.get(&id).context("the node is not running")?.usage()
     }
 
-    /// `kill -9` of these nodes at once; answers when they are gone.
+    /// Sends SIGKILL to the given nodes at the same time and waits until they have exited.
     ///
     /// # Errors
-    /// When one does not run, or does not go.
+    /// Returns an error if a node is not running or does not exit in time.
     pub async fn kill(&mut self, ids: &[u16]) -> Result<()> {
         let mut killed = Vec::new();
         for id in ids {
             let process = self.running.remove(id);
-            killed.push(process.with_context(|| format!("node {id} does not run"))?);
+            killed.push(process.with_context(|| format!("node {id} is not running"))?);
         }
         for process in &killed {
             process.signal(Signal::KILL)?;
@@ -305,15 +309,15 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Stops these nodes cleanly at the same time.
+    /// Sends SIGTERM to the given nodes at the same time and waits until they have exited.
     ///
     /// # Errors
-    /// When one does not run, or does not stop in time.
+    /// Returns an error if a node is not running or does not exit in time.
     pub async fn terminate(&mut self, ids: &[u16]) -> Result<()> {
         let mut stopping = Vec::new();
         for id in ids {
             let process = self.running.remove(id);
-            stopping.push(process.with_context(|| format!("node {id} does not run"))?);
+            stopping.push(process.with_context(|| format!("node {id} is not running"))?);
         }
         for process in &stopping {
             process.signal(Signal::TERM)?;
@@ -324,28 +328,30 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Whether node `id` runs, in the process it was last started in.
+    /// Returns `true` if the most recently started process of node `id` is still running.
     pub fn is_running(&mut self, id: u16) -> bool {
         self.running.get_mut(&id).is_some_and(|process| !process.has_exited())
     }
 
-    /// SIGTERM to node `id`; answers when it is gone.
+    /// Sends SIGTERM to node `id` and waits until it has exited.
     ///
     /// # Errors
-    /// When it does not run, does not end in time, or does not end with 0.
+    /// Returns an error if the node is not running, does not exit in time or exits with a nonzero
+    /// status.
     pub async fn stop_node(&mut self, id: u16) -> Result<()> {
         let process = self.running.remove(&id);
-        let mut process = process.with_context(|| format!("node {id} does not run"))?;
+        let mut process = process.with_context(|| format!("node {id} is not running"))?;
         process.signal(Signal::TERM)?;
         process.wait_for_exit(STOP_TIMEOUT).await?;
         let code = process.exit_code();
-        ensure!(code == Some(0), "node {id} ended with {code:?} instead of 0");
+        ensure!(code == Some(0), "node {id} exited with status {code:?}, expected 0");
         Ok(())
     }
 
-    /// The binary of node `id`, with what it is to find in its environment.
+    /// Returns a command that runs the binary of node `id` with that node's environment.
     pub(super) fn command(&self, id: u16) -> Result<Command> {
-        let mut command = Command::new(self.binaries.get(&id).context("a node has a binary")?);
+        let mut command =
+            Command::new(self.binaries.get(&id).context("no binary is set for the node")?);
         let mut preload = Vec::new();
         if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
             preload.push(disk::preload_library()?);
@@ -365,13 +371,13 @@ impl LocalCluster {
         Ok(command)
     }
 
-    /// Starts nodes that do not run on their directories; does not wait until they are ready.
+    /// Starts stopped nodes on their existing data directories. Does not wait until they are ready.
     ///
     /// # Errors
-    /// When one runs, or cannot be started.
+    /// Returns an error if a node is already running or cannot be started.
     pub fn restart(&mut self, ids: &[u16]) -> Result<()> {
         for &id in ids {
-            ensure!(!self.running.contains_key(&id), "node {id} runs");
+            ensure!(!self.running.contains_key(&id), "node {id} is already running");
             let node = self.node(id)?;
             let log = fs::File::options().create(true).append(true).open(&node.log)?;
             let mut command = self.command(id)?;
@@ -387,25 +393,25 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Starts a node that has ended, however that came.
+    /// Restarts a node whose process has exited for any reason.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Returns an error if the node cannot be started.
     pub fn restart_exited(&mut self, id: u16) -> Result<()> {
         self.running.remove(&id);
         self.restart(&[id])
     }
 
-    /// Waits until node `id` says that it is ready.
+    /// Waits until `/readyz` of node `id` succeeds.
     ///
     /// # Errors
-    /// When it ends or is not ready in time.
+    /// Returns an error if the node exits or is not ready in time.
     pub async fn wait_ready(&mut self, id: u16) -> Result<()> {
         let deadline = Instant::now() + self.options.ready_timeout;
         let mut client = self.endpoint(self.node(id)?).rest_client(None);
         loop {
-            let process = self.running.get_mut(&id).context("the node does not run")?;
-            ensure!(!process.has_exited(), "node {id} ended before it was ready");
+            let process = self.running.get_mut(&id).context("the node is not running")?;
+            ensure!(!process.has_exited(), "node {id} exited before it was ready");
             let last_result = client.get("/readyz", REQUEST_TIMEOUT).await;
             if matches!(&last_result, Ok(response) if response.status == StatusCode::OK) {
                 return Ok(());
@@ -415,20 +421,20 @@ impl LocalCluster {
         }
     }
 
-    /// Stops everything cleanly and starts it again on the same directory.
+    /// Gracefully stops all nodes and restarts them on the same data directories.
     ///
     /// # Errors
-    /// When a process does not stop, or the cluster does not come up.
+    /// Returns an error if a node does not stop or does not become ready again.
     pub async fn restart_all(&mut self) -> Result<()> {
         self.stop().await?;
         let ids = self.ids();
         self.start_nodes(&ids).await
     }
 
-    /// Stops everything cleanly.
+    /// Gracefully stops all nodes.
     ///
     /// # Errors
-    /// When a process does not stop in time.
+    /// Returns an error if a node does not stop in time.
     pub async fn stop(&mut self) -> Result<()> {
         let running: Vec<u16> = self.running.keys().copied().collect();
         self.terminate(&running).await
@@ -437,25 +443,26 @@ impl LocalCluster {
     /// Sends a signal to a running node.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Returns an error if the node is not running.
     pub fn signal(&self, id: u16, signal: Signal) -> Result<()> {
-        self.running.get(&id).with_context(|| format!("node {id} does not run"))?.signal(signal)
+        self.running.get(&id).with_context(|| format!("node {id} is not running"))?.signal(signal)
     }
 
-    /// Keeps the logs when the cluster is dropped, as after a panic.
+    /// Saves the node logs when the cluster is dropped, which otherwise happens only after a panic.
     pub fn keep_logs(&mut self) {
         self.keep_logs = true;
     }
 
-    /// Whether everything of this run is kept, whatever comes out.
+    /// Returns `true` if `HELIOGRAPH_CHAOS_KEEP` is set, so that the run's data is kept regardless
+    /// of the result.
     pub fn should_keep_data(&self) -> bool {
         std::env::var_os(KEEP_DATA_ENV_VAR).is_some()
     }
 
-    /// Where kept logs go; further evidence may be put there.
+    /// Returns the directory for saved logs and other artifacts, creating it if needed.
     ///
     /// # Errors
-    /// When the directory cannot be made.
+    /// Returns an error if the directory cannot be created.
     pub fn artifacts_dir(&self) -> Result<PathBuf> {
         let name = format!("{}-{}", self.options.name, std::process::id());
         let dir = run_directory()?.join("evidence").join(name);
@@ -463,7 +470,7 @@ impl LocalCluster {
         Ok(dir)
     }
 
-    /// Where everything of this cluster lies.
+    /// Returns the directory that contains all files of this cluster.
     pub(super) fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
@@ -488,14 +495,14 @@ impl Drop for LocalCluster {
         if self.keep_logs || std::thread::panicking() {
             match self.copy_logs() {
                 Ok(artifacts_dir) => {
-                    eprintln!("the nodes' logs are kept in {}", artifacts_dir.display())
+                    eprintln!("node logs saved in {}", artifacts_dir.display())
                 }
-                Err(error) => eprintln!("the nodes' logs could not be kept: {error:#}"),
+                Err(error) => eprintln!("cannot save node logs: {error:#}"),
             }
         }
         if self.should_keep_data() {
             self.dir.disable_cleanup(true);
-            eprintln!("the cluster's directory is kept: {}", self.dir.path().display());
+            eprintln!("cluster directory kept at {}", self.dir.path().display());
         }
     }
 }

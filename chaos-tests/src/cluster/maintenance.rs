@@ -1,4 +1,5 @@
-//! What operators do to a cluster that is well, by the commands of the guide: drains, and new certificates.
+//! Routine maintenance of a healthy cluster with the documented CLI commands: drains and
+//! certificate renewal.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -8,30 +9,33 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{LocalCluster, layout::ClusterLayout, metric_sum};
 use crate::wire::RestClient;
 
-/// How long a command or a renewal may take: nodes look at their certificates each minute at the
-/// latest, once to read them and once to renew them.
+/// Maximum time for a command or a certificate renewal. Nodes check their certificates at least
+/// once a minute, and need one check to load them and another to renew them.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
-/// Between two looks: admin ports answer twenty questions a second.
+/// The interval between polls. It stays well within the admin API's limit of 20 requests per
+/// second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Of a certificate that is due: less than a third of 397, more than the month in which nodes warn.
+/// The lifetime in days of a certificate that is due for renewal. It is under a third of 397 days,
+/// but above the last month, in which nodes log warnings.
 const RENEWAL_DUE_DAYS: &str = "60";
-/// A renewed certificate ends at most so many seconds before one that was new a while ago: its time
-/// is counted in whole days.
+/// How many seconds earlier a renewed certificate may expire than the original one. Lifetimes are
+/// counted in whole days.
 const EXPIRY_TOLERANCE_SECS: f64 = 2.0 * 86_400.0;
-/// When the certificate ends that a node shows its peers.
+/// The metric that reports when a node's peer certificate expires.
 const PEER_CERT_EXPIRY_METRIC: &str =
     r#"heliograph_node_certificate_expiry_time_seconds{certificate="peer"}"#;
 
 impl LocalCluster {
-    /// Drains node `id`, restarts it, and waits until the cluster is whole. Answers how many groups it led.
+    /// Drains node `id`, restarts it and waits until the cluster is healthy. Returns the number of
+    /// groups that the node led before the drain.
     ///
     /// # Errors
-    /// When it still leads after the drain, or does not come back.
+    /// Returns an error if the node still leads a group after the drain, or does not recover.
     pub async fn drain(&mut self, id: u16) -> Result<u64> {
         let led_before = self.leader_count(id).await?;
         self.run_cluster_command(&["drain", &id.to_string(), "--wait"]).await?;
         let led_after = self.leader_count(id).await?;
-        ensure!(led_after == 0, "node {id} is drained and leads {led_after} groups");
+        ensure!(led_after == 0, "node {id} still leads {led_after} groups after being drained");
         self.stop_node(id).await?;
         self.restart(&[id])?;
         self.wait_ready(id).await?;
@@ -39,11 +43,13 @@ impl LocalCluster {
         Ok(led_before)
     }
 
-    /// Gives all nodes certificates that are due, as if a year had passed, and the cluster their
-    /// authority. Complete when each serves with one that it has signed itself; answers how many do.
+    /// Triggers automatic certificate renewal on all nodes, and returns the number of nodes.
+    ///
+    /// Installs certificates that are due for renewal and gives the cluster their certificate
+    /// authority. Then waits until every node uses a certificate that it has renewed itself.
     ///
     /// # Errors
-    /// When one does not in time.
+    /// Returns an error if a command fails or a node does not renew its certificate in time.
     pub async fn renew_certificates(&mut self) -> Result<usize> {
         let mut expiries = Vec::new();
         for id in self.ids() {
@@ -55,24 +61,27 @@ impl LocalCluster {
         run_with_timeout(sign).await?;
         let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
         cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
-        // Nodes look at once when the authority changes.
+        // A change of the certificate authority makes nodes check their certificates immediately.
         // The initial binary may be release 0.2, so use the flags that both releases accept.
         self.run_cluster_command(&["certificates", "--forget"]).await?;
         self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         for &(id, old_expiry) in &expiries {
             while !is_renewed(old_expiry, self.peer_cert_expiry(id).await?) {
-                ensure!(Instant::now() < deadline, "node {id} has not renewed its certificate");
+                ensure!(
+                    Instant::now() < deadline,
+                    "node {id} did not renew its certificate in time"
+                );
                 sleep(POLL_INTERVAL).await;
             }
         }
         Ok(expiries.len())
     }
 
-    /// Runs `heliograph cluster` with these words.
+    /// Runs `heliograph cluster` with the given arguments.
     ///
     /// # Errors
-    /// Fails with the command's error output if the command fails.
+    /// Returns an error with the command's stderr if the command fails.
     pub async fn run_cluster_command(&self, args: &[&str]) -> Result<()> {
         run_with_timeout(self.cluster_command(args)?).await
     }
@@ -91,14 +100,14 @@ impl LocalCluster {
     }
 
     async fn leader_count(&self, id: u16) -> Result<u64> {
-        let admin = self.node(id)?.admin.context("our nodes have an admin port")?;
+        let admin = self.node(id)?.admin.context("the node has no admin address")?;
         let mut client = RestClient::new(admin, Some(ClusterLayout::admin_token()));
         let status = client.get("/admin/v1/status", OPERATION_TIMEOUT).await?.body;
         let node_status =
             status["nodes"].as_array().into_iter().flatten().find(|node| node["id"] == id);
         node_status
             .and_then(|node| node["leads"].as_u64())
-            .context("status does not tell of the node")
+            .context("the node is missing from the cluster status")
     }
 
     async fn peer_cert_expiry(&self, id: u16) -> Result<f64> {
@@ -109,20 +118,21 @@ impl LocalCluster {
             .await?
             .body;
         let expiry = metrics.as_str().and_then(|text| metric_sum(text, PEER_CERT_EXPIRY_METRIC));
-        expiry.with_context(|| format!("node {id} does not tell when its certificate ends"))
+        expiry.with_context(|| format!("node {id} does not export the certificate expiry metric"))
     }
 }
 
-/// Whether a certificate that ends at `end` is neither the one of `before` nor one that is due.
+/// Returns `true` if `expiry` belongs to a renewed certificate, rather than to the original or the
+/// short-lived one.
 fn is_renewed(old_expiry: f64, expiry: f64) -> bool {
     (expiry - old_expiry).abs() >= 1.0 && expiry > old_expiry - EXPIRY_TOLERANCE_SECS
 }
 
-/// Runs a command, which must end with 0 in time.
+/// Runs a command and returns an error if it times out or exits with a nonzero status.
 async fn run_with_timeout(command: Command) -> Result<()> {
     let mut command = tokio::process::Command::from(command);
     let output = timeout(OPERATION_TIMEOUT, command.kill_on_drop(true).output()).await;
-    let output = output.with_context(|| format!("{command:?} does not end"))??;
+    let output = output.with_context(|| format!("{command:?} timed out"))??;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

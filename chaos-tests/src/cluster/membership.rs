@@ -1,5 +1,4 @@
-//! Nodes that join, leave and come back without their disk: as an operator does it, through the
-//! admin port.
+//! Adds, removes and replaces nodes through the admin API, as an operator would.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -11,66 +10,69 @@ use tokio::time::{Instant, sleep};
 use super::{LocalCluster, StatusSummary, layout::ClusterLayout};
 use crate::wire::{JsonResponse, RestClient, WireError};
 
-/// How long a change may take: an election may be under way.
+/// The timeout of an admin request. It allows for an election in progress.
 const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long it may take until one more replica has moved: a step that waits for a majority is given up after ten
-/// seconds. How long all take depends on how many there are.
+/// Maximum time to wait for the next replica to move. The cluster abandons a step that has no
+/// quorum after 10 s. The total time depends on the number of replicas.
 const REPLICA_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks: admin ports answer twenty questions a second.
+/// The interval between polls. It stays well within the admin API's limit of 20 requests per
+/// second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl LocalCluster {
-    /// Tells the registry that node `id` has lost its disk; with the token that it answers the node
-    /// may begin anew at its next start.
+    /// Reports to the metadata group that node `id` has lost its disk. Saves the returned join
+    /// token, so that the node is re-seeded at its next start.
     ///
     /// # Errors
-    /// When no running node takes that.
+    /// Returns an error if no running node accepts the request.
     pub async fn replace_node(&mut self, id: u16) -> Result<()> {
         let response = self.admin_post(&format!("nodes/{id}/replace"), &Value::Null).await?;
         self.set_join_token(id, parse_join_token(&response)?)
     }
 
-    /// A node joins: it is signed and invited, and started with its token and an empty disk.
-    /// Complete when it serves clients and holds the first replica; others are still on their way.
+    /// Adds node `id` to the cluster: issues its certificate, invites it and starts it with an
+    /// empty disk. Returns once the node serves clients and hosts its first replica.
     ///
     /// # Errors
-    /// When it is there already, is not taken, or holds nothing in time.
+    /// Returns an error if the node already exists, the invitation fails or no replica arrives in
+    /// time.
     pub async fn join(&mut self, id: u16) -> Result<StatusSummary> {
-        ensure!(!self.ids().contains(&id), "node {id} is there already");
+        ensure!(!self.ids().contains(&id), "node {id} is already a member");
         let address = self.provision_node(id)?;
         let invitation = json!({"address": address.to_string(), "zone": self.layout.zone(id)});
         let response = self.admin_post(&format!("nodes/{id}/invite"), &invitation).await?;
         self.set_join_token(id, parse_join_token(&response)?)?;
         self.restart(&[id])?;
         self.wait_ready(id).await?;
-        // At once and in earnest, not slowly and later.
+        // Request an immediate rebalance instead of waiting for the slower automatic one.
         self.admin_post("rebalance", &Value::Null).await?;
         self.wait_for_status(REPLICA_MOVE_TIMEOUT, |status| {
             status.replica_count(id).is_some_and(|replica_count| replica_count > 0)
         })
         .await
-        .with_context(|| format!("node {id} has joined and holds nothing"))
+        .with_context(|| format!("node {id} joined but received no replicas"))
     }
 
-    /// A node leaves: its replicas move to the others, it is forgotten, its process stopped, and
-    /// its disk emptied. Answers how many replicas it had.
+    /// Removes node `id` from the cluster, waits for its replicas to move, then stops it and wipes
+    /// its disk. Returns the number of replicas that it hosted.
     ///
     /// # Errors
-    /// When none of its replicas moves for a minute, or its process does not end with 0.
+    /// Returns an error if no replica moves for 60 s, or if the process exits with a nonzero
+    /// status.
     pub async fn leave(&mut self, id: u16) -> Result<u32> {
         let initial_count = self.status().await?.replica_count(id);
-        let initial_count = initial_count.with_context(|| format!("node {id} is no member"))?;
+        let initial_count = initial_count.with_context(|| format!("node {id} is not a member"))?;
         let path = format!("nodes/{id}/remove");
         let (mut remaining, mut deadline) = (initial_count, Instant::now() + REPLICA_MOVE_TIMEOUT);
         loop {
             let last_seen = match self.admin_post(&path, &Value::Null).await {
                 Ok(response) if response.body["outcome"] == "done" => break,
-                // An answer was lost on the way: it is forgotten already.
+                // An earlier request already removed the node, but its response was lost.
                 Err(WireError::UnexpectedResponse { status: 404, .. }) => break,
                 Ok(response) => response.body.to_string(),
                 Err(error) => error.to_string(),
             };
-            ensure!(Instant::now() < deadline, "node {id} cannot leave: {last_seen}");
+            ensure!(Instant::now() < deadline, "cannot remove node {id}: {last_seen}");
             while remaining > 0 {
                 let replica_count = |status: &StatusSummary| status.replica_count(id).unwrap_or(0);
                 let progress = self
@@ -79,7 +81,7 @@ impl LocalCluster {
                     })
                     .await;
                 let describe_stall =
-                    || format!("node {id} keeps {remaining} of its {initial_count} replicas");
+                    || format!("node {id} still hosts {remaining} of its {initial_count} replicas");
                 (remaining, deadline) = (
                     replica_count(&progress.with_context(describe_stall)?),
                     Instant::now() + REPLICA_MOVE_TIMEOUT,
@@ -95,17 +97,18 @@ impl LocalCluster {
         Ok(initial_count)
     }
 
-    /// Waits until the nodes that are here are the members, with all replicas in place.
+    /// Waits until the cluster is healthy, its members are exactly the local nodes, and no replica
+    /// is moving.
     ///
     /// # Errors
-    /// When that takes longer than `deadline`.
+    /// Returns an error if that takes longer than `timeout`.
     pub async fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let members = self.ids();
         let result = self.wait_for_status(timeout, |status| status.is_converged(&members)).await;
-        result.context("the cluster is not whole").map(drop)
+        result.context("the cluster did not become healthy").map(drop)
     }
 
-    /// Waits until a node tells what is wanted.
+    /// Polls the cluster status until it satisfies `predicate`.
     async fn wait_for_status(
         &mut self,
         timeout: Duration,
@@ -118,12 +121,15 @@ impl LocalCluster {
                 Ok(status) => format!("{status:?}"),
                 Err(error) => format!("{error:#}"),
             };
-            ensure!(Instant::now() < deadline, "not within {timeout:?}: {last_seen}");
+            ensure!(
+                Instant::now() < deadline,
+                "timed out after {timeout:?}, last status: {last_seen}"
+            );
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Has a running node change the registry; asks one after the other until one did.
+    /// Sends an admin POST request, trying each running node in turn until one succeeds.
     async fn admin_post(&mut self, path: &str, body: &Value) -> Result<JsonResponse, WireError> {
         let path = format!("/admin/v1/{path}");
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
@@ -137,7 +143,7 @@ impl LocalCluster {
                     Ok(response) => last_error = response.into_error(),
                     Err(error) => last_error = error,
                 }
-                // What a node knows to be wrong the others do, too.
+                // Every node would reject an invalid request in the same way, so do not retry.
                 if matches!(last_error, WireError::UnexpectedResponse { status: 400 | 404, .. }) {
                     return Err(last_error);
                 }
@@ -149,12 +155,12 @@ impl LocalCluster {
         }
     }
 
-    /// The admin port of node `id`, if it runs.
+    /// Returns the admin address of node `id` if the node is running.
     fn admin_addr_if_running(&mut self, id: u16) -> Option<SocketAddr> {
         self.is_running(id).then(|| self.node(id).ok()?.admin).flatten()
     }
 
-    /// At its next starts node `id` brings this token.
+    /// Saves the join token that node `id` presents from its next start.
     fn set_join_token(&mut self, id: u16, token: &str) -> Result<()> {
         let path = self.node(id)?.config.with_file_name("join-token");
         fs::write(&path, token)?;
@@ -167,6 +173,6 @@ impl LocalCluster {
 fn parse_join_token(response: &JsonResponse) -> Result<&str> {
     match response.body["token"].as_str() {
         Some(token) => Ok(token),
-        None => bail!("an answer without a token: {}", response.body),
+        None => bail!("the response contains no join token: {}", response.body),
     }
 }

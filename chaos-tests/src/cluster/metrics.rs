@@ -1,10 +1,11 @@
-//! Prometheus' text format, as far as it is read here.
+//! A minimal parser for the Prometheus text format.
 
-/// The sum of a metric over all its labels; nothing where the text does not have it.
+/// Returns the sum of a metric over all label sets, or `None` if `text` does not contain the
+/// metric.
 pub fn metric_sum(text: &str, name: &str) -> Option<f64> {
     let values = text.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;
-        // Not a metric whose name only begins so.
+        // Skip other metrics whose names merely start with `name`.
         let is_match = rest.starts_with(' ') || rest.starts_with('{');
         is_match.then(|| rest.rsplit_once(' ')?.1.parse::<f64>().ok()).flatten()
     });

@@ -1,8 +1,8 @@
-//! Clusters of real processes on this machine.
+//! Clusters of real node processes on the local machine.
 //!
-//! [`LocalCluster`] owns everything it starts: whatever way it is dropped, its processes are gone
-//! afterwards. It signals only processes that it holds a pidfd of, so that a reused process id is
-//! never hit.
+//! [`LocalCluster`] owns every process that it starts and kills them all when it is dropped. It
+//! sends signals only through pidfds, so it can never hit an unrelated process that reused a
+//! process id.
 
 mod address;
 mod backup;

@@ -1,83 +1,83 @@
-//! What cluster to start.
+//! Options for starting a local cluster.
 
 use std::{path::PathBuf, time::Duration};
 
 use crate::faults::Impairment;
 
-/// How long a node may take to get ready. An unoptimised build on a busy machine needs much of it; a test that waits so
-/// long fails.
+/// Maximum time for a node to become ready before the test fails. A debug build on a busy machine
+/// needs much of it.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What cluster to start.
+/// The configuration of a local cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// A word for the directory of kept logs.
+    /// A short name, used for the cluster's directory and its saved logs.
     pub name: &'static str,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u16,
-    /// In how many zones they stand, by turns; 0 for none.
+    /// The number of zones, to which nodes are assigned round-robin. 0 disables zones.
     pub zones: u16,
-    /// What their disks are.
+    /// Whether disk faults can be injected.
     pub disks: DiskMode,
-    /// How they reach each other.
+    /// Whether nodes connect to each other directly or through fault-injecting proxies.
     pub peer_network: PeerNetwork,
-    /// What is between them from the start, where they are wired by proxies.
+    /// The initial impairment of links between nodes. Applies only if the links are proxied.
     pub impairment: Impairment,
-    /// What their wall clocks are.
+    /// Whether clock faults can be injected.
     pub clocks: ClockMode,
-    /// What they speak with clients.
+    /// The protocol that nodes use on their client port.
     pub client_protocol: ClientProtocol,
-    /// Whether radios of this machine reach them by MQTT, without a password.
+    /// Whether local radios can connect over MQTT without a password.
     pub mqtt_enabled: bool,
-    /// The binary under test; [`super::heliograph_binary`] when not given.
+    /// The binary under test. Defaults to [`super::heliograph_binary`].
     pub binary: Option<PathBuf>,
-    /// Configuration of all nodes, as variables of the environment.
+    /// Environment variables that configure every node.
     pub settings: Vec<(String, String)>,
-    /// How long a node may take to get ready.
+    /// Maximum time for a node to become ready.
     pub ready_timeout: Duration,
 }
 
-/// What the disks of a cluster are.
+/// Whether disk faults can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskMode {
-    /// Those of this machine.
+    /// Nodes use the real disk directly.
     Real,
-    /// Those of this machine, behind a library that can cut their power and make them fail.
+    /// Nodes use the disk through a preloaded library that simulates power cuts and I/O errors.
     Faulty {
-        /// Decides what chance decides.
+        /// The seed for the library's random decisions.
         seed: u64,
     },
 }
 
-/// Whether nodes know each other by the addresses of the proxies between them.
+/// Whether nodes connect to each other directly or through fault-injecting proxies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerNetwork {
-    /// They talk straight to each other.
+    /// Nodes connect to each other directly.
     Direct,
-    /// Everything between them goes through proxies.
+    /// All traffic between nodes passes through proxies.
     Proxied,
 }
 
-/// What the wall clocks of a cluster are.
+/// Whether clock faults can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockMode {
-    /// That of this machine.
+    /// Nodes use the real wall clock.
     Real,
-    /// That of this machine, behind libfaketime.
+    /// Nodes read the wall clock through libfaketime.
     Faulty,
 }
 
-/// What nodes speak with clients.
+/// The protocol that nodes use on their client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum ClientProtocol {
-    /// HTTP and WS.
+    /// Unencrypted HTTP and WebSocket.
     Plain,
-    /// HTTPS and WSS, with certificates of the cluster's own authority.
+    /// HTTPS and secure WebSocket, with certificates from the cluster's own certificate authority.
     Tls,
 }
 
 impl ClusterOptions {
-    /// Three nodes.
+    /// Returns the default options for a 3-node cluster.
     pub fn three_nodes(name: &'static str) -> Self {
         Self {
             name,
@@ -95,7 +95,7 @@ impl ClusterOptions {
         }
     }
 
-    /// Three nodes whose disks can fail.
+    /// Returns the options for a 3-node cluster with disk fault injection.
     pub fn three_nodes_with_faulty_disks(name: &'static str, seed: u64) -> Self {
         Self { disks: DiskMode::Faulty { seed }, ..Self::three_nodes(name) }
     }

@@ -1,4 +1,4 @@
-//! Free ports for a cluster.
+//! Reserves a block of free ports for a cluster.
 
 use std::{
     fs::{File, OpenOptions},
@@ -9,29 +9,31 @@ use anyhow::{Context as _, Result, bail};
 
 use super::address::{MAX_NODES, node_ip};
 
-/// The first port handed out. Below Linux' range for outgoing connections (32768), so that no
-/// client socket sits on a node's port when the node comes back.
+/// The lowest port that is reserved. All blocks are below Linux's ephemeral range (32768 and up),
+/// so no client socket can take a restarting node's port.
 const FIRST_PORT: u16 = 12_000;
-/// How many ports a block has: more than a node needs.
+/// The number of ports in a block, which is more than a node needs.
 const BLOCK_SIZE: u16 = 16;
-/// How many blocks there are: up to port 20,000, where those of `heliograph dev` begin.
+/// The number of blocks. They end at port 20,000, where the range of `heliograph dev` starts.
 const BLOCK_COUNT: u16 = 500;
 
-/// A block of free ports, kept from other test processes on this machine by a file lock.
+/// A block of free ports. A file lock keeps other test processes from using it.
 #[derive(Debug)]
 pub(super) struct PortBlock {
-    /// The first port.
+    /// The first port of the block.
     pub(super) first: u16,
-    /// Its lock is released when it is closed, however that comes.
+    /// The lock file. The kernel releases the lock when the file is closed, even after a crash.
     _lock: File,
 }
 
 impl PortBlock {
-    /// Takes a block whose first `count` ports are free.
+    /// Reserves a block whose first `count` ports are free.
     pub(super) fn reserve(count: u16) -> Result<Self> {
         let dir = std::env::temp_dir().join("heliograph-chaos-ports");
-        std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        // Starting where others probably do not: two processes rarely try the same block.
+        std::fs::create_dir_all(&dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        // Start at a block derived from the process id, so that processes rarely compete for the
+        // same one.
         let start = (std::process::id() % u32::from(BLOCK_COUNT)) as u16;
         for i in 0..BLOCK_COUNT {
             let first = FIRST_PORT + ((start + i) % BLOCK_COUNT) * BLOCK_SIZE;
@@ -47,7 +49,7 @@ impl PortBlock {
                 return Ok(Self { first, _lock: lock });
             }
         }
-        bail!("no block of {count} free ports from {FIRST_PORT} on");
+        bail!("cannot find {count} consecutive free ports at or above {FIRST_PORT}");
     }
 }
 
@@ -60,7 +62,8 @@ mod tests {
         let a = PortBlock::reserve(3).unwrap();
         let b = PortBlock::reserve(3).unwrap();
         assert!(a.first.abs_diff(b.first) >= BLOCK_SIZE);
-        // A process that another test starts has what was open here, until it runs its own program.
+        // Retry, because a child forked by another test holds copies of our sockets until it calls
+        // `exec`.
         let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
         let _listener = loop {
             match TcpListener::bind((node_ip(2), a.first + 1)) {

@@ -1,4 +1,4 @@
-//! One process of a cluster, held by a pidfd.
+//! A node process, controlled through a pidfd.
 
 use std::{
     fs,
@@ -15,46 +15,47 @@ use rustix::{
 };
 use serde::Serialize;
 
-/// What a process uses, from `/proc`.
+/// The resource usage of a process, read from `/proc`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ProcessUsage {
-    /// User and system time since it started.
+    /// User and system CPU time since the process started.
     pub cpu: Duration,
     /// Resident memory, in bytes.
     pub resident_bytes: u64,
-    /// Of that, memory that is not of files: heap and stacks.
+    /// Anonymous resident memory (heap and stacks), in bytes.
     pub anonymous_bytes: u64,
-    /// Threads.
+    /// The number of threads.
     pub threads: u64,
-    /// Open file descriptors.
+    /// The number of open file descriptors.
     #[serde(rename = "descriptors")]
     pub open_fds: u64,
-    /// Bytes that it had written to disks since it started, in whole pages.
+    /// Bytes written to storage since the process started, counted in whole pages.
     pub written_bytes: u64,
 }
 
-/// A hold on a process that somebody else owns: for signals alone.
+/// A handle that can send signals to a process without owning it.
 #[derive(Debug)]
 pub struct ProcessHandle {
     pidfd: OwnedFd,
 }
 
 impl ProcessHandle {
-    /// Sends a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Returns an error if the process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        pidfd_send_signal(&self.pidfd, signal).context("the process has ended")
+        pidfd_send_signal(&self.pidfd, signal).context("the process has exited")
     }
 }
 
-/// A running process.
+/// A process that is killed, together with its children, when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Process {
     pid: u32,
     pidfd: OwnedFd,
-    /// Set when it is our own child: it is reaped by us, and ends when its stdin does.
+    /// The child handle and its stdin, if this program spawned the process. A node exits when its
+    /// stdin is closed.
     child: Option<(Child, Option<ChildStdin>)>,
 }
 
@@ -63,35 +64,35 @@ impl Process {
     pub(super) fn spawn(command: &mut Command) -> Result<Self> {
         let mut child = command.stdin(Stdio::piped()).spawn().context("cannot start a process")?;
         let stdin = child.stdin.take();
-        // Not reaped yet, so the number is still its own.
+        // The child has not been reaped yet, so its process id cannot have been reused.
         let pidfd = open_pidfd(child.id())?;
         Ok(Self { pid: child.id(), pidfd, child: Some((child, stdin)) })
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub(super) fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// The first process that it has started, if that runs.
+    /// Returns the id of the process's first child, if it has one.
     pub(super) fn first_child(&self) -> Option<u32> {
         child_pids(self.pid).first().copied()
     }
 
-    /// A hold on it.
+    /// Returns a handle for sending signals to the process.
     pub(super) fn handle(&self) -> Result<ProcessHandle> {
         Ok(ProcessHandle { pidfd: self.pidfd.try_clone()? })
     }
 
-    /// Sends a signal; a process that has ended takes none, and that is no error.
+    /// Sends a signal. Succeeds without effect if the process has already exited.
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
         match pidfd_send_signal(&self.pidfd, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
-            Err(error) => Err(error).context("cannot signal a process"),
+            Err(error) => Err(error).context("cannot send a signal to the process"),
         }
     }
 
-    /// Whether it has ended.
+    /// Returns `true` if the process has exited.
     pub(super) fn has_exited(&mut self) -> bool {
         match &mut self.child {
             Some((child, _)) => !matches!(child.try_wait(), Ok(None)),
@@ -99,38 +100,38 @@ impl Process {
         }
     }
 
-    /// Waits until it has ended.
+    /// Waits until the process exits, for at most `timeout`.
     pub(super) async fn wait_for_exit(&mut self, timeout: Duration) -> Result<()> {
         let pidfd = self.pidfd.try_clone()?;
         let exited = tokio::task::spawn_blocking(move || poll_exit(&pidfd, timeout)).await??;
-        ensure!(exited, "process {} has not ended after {timeout:?}", self.pid);
+        ensure!(exited, "process {} did not exit within {timeout:?}", self.pid);
         if let Some((child, _)) = &mut self.child {
-            child.wait().context("cannot reap a process")?;
+            child.wait().context("cannot reap the child process")?;
         }
         Ok(())
     }
 
-    /// With which status a child of ours has ended; `None` for one that a signal ended, that has
-    /// not ended, or that is not ours.
+    /// Returns the exit status. Returns `None` if the process is still running, was killed by a
+    /// signal or is not our child.
     pub(super) fn exit_code(&mut self) -> Option<i32> {
         let (child, _) = self.child.as_mut()?;
         child.try_wait().ok()??.code()
     }
 
-    /// What it uses now.
+    /// Returns the current resource usage of the process.
     pub(super) fn usage(&self) -> Result<ProcessUsage> {
         process_usage(self.pid())
     }
 
-    /// Kills it and what it started, and reaps it if it is ours.
+    /// Kills the process and its children, and reaps it if it is our child.
     pub(super) fn kill_tree(&mut self) {
         for pid in child_pids(self.pid) {
-            // A child that ended meanwhile stays a zombie of its living parent at worst, so the
-            // number is not reused before the parent reaps it; the parent is asked to end next.
+            // A child's id cannot be reused until its parent reaps it. The second listing confirms
+            // that the pidfd refers to that child. The parent is killed afterward.
             if let Ok(pidfd) = open_pidfd(pid)
                 && child_pids(self.pid).contains(&pid)
             {
-                // Nothing can be done about an error, and an ended process is what is wanted.
+                // Ignore errors: the child has probably exited already, which is the goal.
                 let _ = pidfd_send_signal(&pidfd, Signal::KILL);
             }
         }
@@ -147,21 +148,21 @@ impl Drop for Process {
     }
 }
 
-/// Whether a process ends within `deadline`: then its pidfd becomes readable.
+/// Returns `true` if the process exits within `timeout`, which makes its pidfd readable.
 fn poll_exit(pidfd: &OwnedFd, timeout: Duration) -> Result<bool> {
-    let timeout = Timespec::try_from(timeout).context("a deadline of many years")?;
+    let timeout = Timespec::try_from(timeout).context("the timeout is too large")?;
     let mut fds = [PollFd::new(pidfd, PollFlags::IN)];
     Ok(retry_on_intr(|| poll(&mut fds, Some(&timeout)))? > 0)
 }
 
 fn open_pidfd(pid: u32) -> Result<OwnedFd> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("no process id")?;
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("invalid process id")?;
     pidfd_open(pid, PidfdFlags::NONBLOCK).context("no such process")
 }
 
-/// Signals a process that one of ours has started.
+/// Sends a signal to a process by id. Used for descendants of our child processes.
 pub(super) fn signal(pid: u32, signal: Signal) -> Result<()> {
-    pidfd_send_signal(&open_pidfd(pid)?, signal).context("cannot signal a process")
+    pidfd_send_signal(&open_pidfd(pid)?, signal).context("cannot send a signal to the process")
 }
 
 fn child_pids(pid: u32) -> Vec<u32> {
@@ -169,23 +170,25 @@ fn child_pids(pid: u32) -> Vec<u32> {
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// What process `pid` uses now.
+/// Returns the current resource usage of process `pid`.
 ///
 /// # Errors
-/// When there is no such process.
+/// Returns an error if the process does not exist or its files in `/proc` cannot be parsed.
 pub fn process_usage(pid: u32) -> Result<ProcessUsage> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has ended")?;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has exited")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let mut usage = parse_usage(&stat, &status).context("/proc is not as expected")?;
+    let mut usage = parse_usage(&stat, &status)
+        .context("cannot parse the process's stat or status file in /proc")?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
-    usage.written_bytes = parse_written_bytes(&io).context("/proc is not as expected")?;
+    usage.written_bytes =
+        parse_written_bytes(&io).context("cannot parse the process's io file in /proc")?;
     usage.open_fds = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
     Ok(usage)
 }
 
 fn parse_usage(stat: &str, status: &str) -> Option<ProcessUsage> {
-    // proc(5): the name may contain anything, so count from its closing parenthesis; utime and
-    // stime are fields 14 and 15, the state after the name is field 3.
+    // The process name may contain any character, so count fields from its closing parenthesis. In
+    // proc(5), the state after the name is field 3, and utime and stime are fields 14 and 15.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
     let millis = ticks * 1000 / rustix::param::clock_ticks_per_second();
@@ -203,7 +206,7 @@ fn parse_usage(stat: &str, status: &str) -> Option<ProcessUsage> {
     })
 }
 
-/// What storage was caused to take: proc(5), `write_bytes`.
+/// Parses `write_bytes`, the bytes that the process sent to storage, from `/proc/<pid>/io`.
 fn parse_written_bytes(io: &str) -> Option<u64> {
     io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
 }

@@ -1,4 +1,4 @@
-//! What each node's replicas hold: compared after everybody has caught up.
+//! Reads and compares the state of all replicas after they have caught up.
 
 use std::{collections::BTreeMap, process::Command, time::Duration};
 
@@ -9,46 +9,47 @@ use tokio::time::{Instant, sleep};
 use super::{LocalCluster, metric_sum};
 use crate::wire::RestClient;
 
-/// How long replicas may take to catch up once nothing is sent any more.
+/// Maximum time for replicas to catch up after traffic has stopped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks; the gauge that is looked at is renewed every half second.
+/// The interval between polls of the applied-entries gauge, which is updated every 500 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long nodes may take to read everything on their disks.
+/// Maximum time for nodes to scrub all data on their disks.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long one question may take.
+/// The timeout of one `/metrics` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often in turn all nodes must say the same: half a second is the gauge's own pace.
+/// The number of consecutive polls in which the gauge must be unchanged. They must span more than
+/// the gauge's update interval of 500 ms.
 const REQUIRED_STABLE_POLLS: u32 = 6;
-/// How many nodes hold a group.
+/// The number of replicas of each group.
 const REPLICATION_FACTOR: usize = 3;
-/// The sum of what a node's replicas have applied.
+/// The metric for the total number of log entries that a node's replicas have applied.
 const APPLIED_ENTRIES_METRIC: &str = "heliograph_cluster_applied_entries";
-/// For how long a node has not read everything on its disk.
+/// The metric for the time since a node last completed a scrub pass.
 const SCRUB_AGE_METRIC: &str = "heliograph_cluster_scrub_pass_age_seconds";
 
-/// One replica, as `heliograph state-digest` tells it.
+/// The state of one replica, as printed by `heliograph state-digest`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ReplicaDigest {
-    /// Its group.
+    /// The replica's Raft group.
     pub group: u32,
-    /// The last entry in it.
+    /// The index of the last applied log entry.
     pub applied_index: u64,
-    /// What it says of devices and mailboxes.
+    /// The digest of the replica's devices and mailboxes.
     pub digest: String,
-    /// How many blobs it holds; builds to compare with may not say.
+    /// The number of blobs that the replica references. Older builds may omit it.
     #[serde(default)]
     pub blobs: u64,
-    /// How many of them are not whole on its node's disk.
+    /// The number of referenced blobs that are missing or incomplete on the node's disk.
     #[serde(default)]
     #[serde(rename = "lacking")]
     pub missing_blobs: u64,
 }
 
-/// How often replicas are read of which one stopped before it had what another one has.
+/// The maximum number of times that replicas are read if one of them was lagging when it stopped.
 const MAX_READ_ATTEMPTS: usize = 3;
 
-/// Whether a replica differs from another one of its group that has applied more or less, and none from one that has
-/// applied as much: that would be worse.
+/// Returns `true` if some replicas of a group differ, but only at different applied indexes. A
+/// difference at the same index means divergence.
 fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     let pairs = replicas.iter().enumerate().flat_map(|(index, (_, replica))| {
         replicas[index + 1..].iter().map(move |(_, other)| (replica, other))
@@ -62,7 +63,8 @@ fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     !differing.is_empty() && differing.iter().all(is_lagging)
 }
 
-/// The groups to be read again: a replica is behind, or lacks what it fetches within a second or two.
+/// Returns the groups that should be read again because a replica was lagging or was missing blobs,
+/// which it fetches within about 2 s.
 fn groups_to_reread(replicas: &[(u16, ReplicaDigest)]) -> Vec<u32> {
     let mut groups: BTreeMap<u32, Vec<(u16, ReplicaDigest)>> = BTreeMap::new();
     for entry in replicas {
@@ -75,11 +77,11 @@ fn groups_to_reread(replicas: &[(u16, ReplicaDigest)]) -> Vec<u32> {
 }
 
 impl LocalCluster {
-    /// How long it took, from now, until all nodes had applied everything. Nothing may be sent
-    /// meanwhile.
+    /// Waits until all nodes have applied all log entries, and returns how long that took. Traffic
+    /// must be stopped first.
     ///
     /// # Errors
-    /// When they do not catch up in time.
+    /// Returns an error if the nodes do not catch up in time.
     pub async fn wait_caught_up(&self) -> Result<Duration> {
         let started_at = Instant::now();
         let mut stable_polls = 0;
@@ -95,8 +97,9 @@ impl LocalCluster {
                 .await;
                 applied.push(applied_entries.ok().map(|entries| entries as u64));
             }
-            // Where every node holds every group all say the same; where not, each says what it has
-            // said before, and whoever lags for good is found when replicas are compared.
+            // If every node hosts every group, all nodes must report the same count. Otherwise,
+            // only require each count to be stable. The digest comparison finds a replica that lags
+            // permanently.
             let is_fully_replicated = self.nodes().len() <= REPLICATION_FACTOR;
             let is_stable = applied.iter().all(Option::is_some)
                 && applied == previous
@@ -111,25 +114,30 @@ impl LocalCluster {
             let elapsed = started_at.elapsed();
             ensure!(
                 elapsed < CATCH_UP_TIMEOUT,
-                "the nodes have not caught up: {previous:?} entries applied"
+                "the nodes did not catch up in time, applied entries: {previous:?}"
             );
             sleep(POLL_INTERVAL).await;
         }
         Ok(stable_since.duration_since(started_at))
     }
 
-    /// Waits until each of these nodes has read everything on its disk once from now on, and so has found what is damaged.
+    /// Waits until each given node has run a complete scrub pass, and has therefore found any
+    /// corruption on its disk.
     ///
     /// # Errors
-    /// When that takes too long.
+    /// Returns an error if the scrub takes too long or a node's metrics are unavailable.
     pub async fn wait_for_scrub(&self, nodes: &[u16]) -> Result<()> {
         let deadline = Instant::now() + SCRUB_TIMEOUT;
         for node in self.nodes().iter().filter(|node| nodes.contains(&node.id)) {
             let mut client = self.endpoint(node).rest_client(None);
             let (mut finished_passes, mut age) = (0, 0.0);
-            // One that is under way now has read a part before.
+            // Wait for 2 passes, because the current pass started before this call.
             while finished_passes < 2 {
-                ensure!(Instant::now() < deadline, "node {} has not read its disk", node.id);
+                ensure!(
+                    Instant::now() < deadline,
+                    "node {} did not complete a scrub pass in time",
+                    node.id
+                );
                 let current_age = fetch_metric(&mut client, SCRUB_AGE_METRIC).await?;
                 finished_passes += u32::from(current_age < age);
                 age = current_age;
@@ -139,11 +147,12 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Stops all nodes cleanly, compares what is on their disks, and starts them again. Answers how
-    /// many replicas were compared.
+    /// Gracefully stops all nodes, compares the replicas on their disks and restarts the nodes.
+    /// Returns the number of replicas compared.
     ///
     /// # Errors
-    /// When a replica differs from another one of its group, or a node does not stop or start.
+    /// Returns an error if replicas have diverged or are incomplete, or if a node fails to stop or
+    /// start.
     pub async fn compare_replicas(&mut self) -> Result<usize> {
         let ids = self.ids();
         let mut groups: BTreeMap<u32, Vec<(u16, ReplicaDigest)>> = BTreeMap::new();
@@ -154,22 +163,25 @@ impl LocalCluster {
         for (group, replicas) in &groups {
             let (_, first) = &replicas[0];
             let digests_match = replicas.iter().all(|(_, replica)| replica.digest == first.digest);
-            ensure!(digests_match, "the replicas of group {group} differ: {replicas:?}");
-            ensure!(replicas.len() == ids.len(), "group {group} is not everywhere: {replicas:?}");
+            ensure!(digests_match, "the replicas of group {group} have diverged: {replicas:?}");
+            ensure!(
+                replicas.len() == ids.len(),
+                "group {group} does not have a replica on every node: {replicas:?}"
+            );
             let has_all_blobs = replicas.iter().all(|(_, replica)| replica.missing_blobs == 0);
-            ensure!(has_all_blobs, "blobs of group {group} are not whole everywhere: {replicas:?}");
+            ensure!(has_all_blobs, "a replica of group {group} is missing blobs: {replicas:?}");
             compared += replicas.len();
         }
-        ensure!(compared > 0, "there are no replicas");
+        ensure!(compared > 0, "found no replicas to compare");
         self.start_nodes(&ids).await?;
         Ok(compared)
     }
 
-    /// Waits until all nodes have caught up, stops them cleanly, and reads from their disks what
-    /// each replica holds.
+    /// Waits until all nodes have caught up, stops them gracefully and reads the digest of each
+    /// replica from disk.
     ///
     /// # Errors
-    /// When they do not catch up, or a node does not stop.
+    /// Returns an error if the nodes do not catch up or a node fails to stop.
     pub async fn read_replicas(&mut self) -> Result<Vec<(u16, ReplicaDigest)>> {
         let mut replicas = self.stop_and_read().await?;
         for _ in 1..MAX_READ_ATTEMPTS {
@@ -177,10 +189,12 @@ impl LocalCluster {
             if pending_groups.is_empty() {
                 break;
             }
-            // Something became due while they stopped, and not all had applied it: now they do.
+            // A timer fired during shutdown and some replicas missed its entry. Restart so that
+            // they catch up.
             let ids = self.ids();
             self.start_nodes(&ids).await?;
-            // Of many groups some are always at work: those that were read at rest stay as they were.
+            // With many groups, some are always active. Keep the results of the groups that were
+            // idle.
             replicas.retain(|(_, replica)| !pending_groups.contains(&replica.group));
             let reread = self.stop_and_read().await?.into_iter();
             replicas.extend(reread.filter(|(_, replica)| pending_groups.contains(&replica.group)));
@@ -190,8 +204,8 @@ impl LocalCluster {
 
     async fn stop_and_read(&mut self) -> Result<Vec<(u16, ReplicaDigest)>> {
         let caught_up = self.wait_caught_up().await;
-        // Where nodes hold different groups that shows no more than that nothing happens, and
-        // after a long run something may become due each second.
+        // If nodes host different groups, the wait only shows that the cluster is idle. Its failure
+        // is ignored then, because after a long run a timer may fire every second.
         if self.nodes().len() <= REPLICATION_FACTOR {
             caught_up?;
         }
@@ -204,23 +218,28 @@ impl LocalCluster {
         Ok(replicas)
     }
 
-    /// What is on the disk of node `id`, which was stopped cleanly.
+    /// Reads the replica digests from the disk of node `id`, which must have been stopped
+    /// gracefully.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Returns an error if `heliograph state-digest` fails or its output cannot be parsed.
     pub fn read_digests(&self, id: u16) -> Result<Vec<ReplicaDigest>> {
         let mut command = Command::new(self.initial_binary()?);
         let output = command.arg("state-digest").arg(&self.node(id)?.data_dir).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "state-digest of node {id}: {stderr}");
+        ensure!(output.status.success(), "`state-digest` failed for node {id}: {stderr}");
         let text = String::from_utf8(output.stdout)?;
-        text.lines().map(|line| serde_json::from_str(line).context("a replica")).collect()
+        text.lines()
+            .map(|line| {
+                serde_json::from_str(line).context("cannot parse a line of `state-digest` output")
+            })
+            .collect()
     }
 }
 
 async fn fetch_metric(client: &mut RestClient, name: &str) -> Result<f64> {
     let response = client.get("/metrics", REQUEST_TIMEOUT).await?;
-    let text = response.body.as_str().context("metrics are text")?;
+    let text = response.body.as_str().context("the /metrics response is not text")?;
     metric_sum(text, name).context("the metric is missing")
 }
 

@@ -11,8 +11,8 @@ use tokio::time::sleep;
 
 use super::{LocalCluster, metric_sum};
 
-/// Time that the node runs between the snapshot and the rollback. Its peers learn its progress
-/// counter about once a second.
+/// The time for which the node runs between the snapshot and the rollback. Its peers learn its
+/// progress counter about once a second.
 const RUN_TIME: Duration = Duration::from_secs(3);
 /// Maximum time to re-seed all replicas of a node under traffic.
 const RESEED_TIMEOUT: Duration = Duration::from_secs(150);
@@ -59,7 +59,7 @@ impl LocalCluster {
         let mut client = self.endpoint(self.node(id)?).rest_client(None);
         let metrics = client.get("/metrics", RESEED_TIMEOUT).await?.body;
         let rollbacks = metrics.as_str().and_then(|text| metric_sum(text, ROLLBACKS_METRIC));
-        ensure!(rollbacks >= Some(1.0), "node {id} is ready without having noticed the rollback");
+        ensure!(rollbacks >= Some(1.0), "node {id} became ready without detecting the rollback");
         self.wait_healthy(RESEED_TIMEOUT).await
     }
 

@@ -1,4 +1,4 @@
-//! What nodes say of themselves on their admin ports.
+//! Reads the cluster status from the admin API of a node.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -9,43 +9,43 @@ use serde_json::Value;
 use super::{LocalCluster, layout::ClusterLayout};
 use crate::{clock::unix_seconds, history::NodeRoles, wire::RestClient};
 
-/// How long one node may take to answer: it asks all others for two seconds.
+/// The timeout of a status request. The node itself waits up to 2 s for its peers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How far a clock may be from what it was set to, in seconds: it is read once a second, and answers
-/// take a while.
+/// The allowed deviation of a node's clock from the injected offset, in seconds. The offset is
+/// reloaded once a second, and responses take time.
 const CLOCK_TOLERANCE_SECS: i64 = 5;
 
-/// An operator's view of a cluster.
+/// The parts of the cluster status that the tests use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusSummary {
-    /// Who answered.
+    /// The node that reported the status.
     pub reported_by: u16,
-    /// What each node leads and holds.
+    /// The number of groups that each node leads and the number of replicas that it hosts.
     pub nodes: Vec<NodeRoles>,
-    /// Group, node and term of each leader that acts.
+    /// The active leaders, as `(group, node, term)`.
     pub leaders: Vec<(u32, u16, u64)>,
-    /// `healthy`, `degraded` or `unavailable`.
+    /// The cluster's health: `healthy`, `degraded` or `unavailable`.
     pub health: String,
-    /// How many groups move, or are to move.
+    /// The number of replica moves that are in progress or queued.
     pub pending_moves: u32,
     /// The distinct sets of voters among all groups.
     pub voters: Vec<Vec<u16>>,
 }
 
-/// An operator's requests to the node whose admin port this is.
+/// Returns a client for the admin API at `admin`, authenticated with the admin token.
 pub(crate) fn admin_client(admin: SocketAddr) -> RestClient {
     RestClient::new(admin, Some(ClusterLayout::admin_token()))
 }
 
 impl StatusSummary {
-    /// Asks the node whose admin port this is.
+    /// Fetches the status from the admin API at `admin`.
     ///
     /// # Errors
-    /// When it does not answer as agreed.
+    /// Returns an error if the request fails or the response is malformed.
     pub async fn fetch(admin: SocketAddr) -> Result<Self> {
         let response = admin_client(admin).get("/admin/v1/status", REQUEST_TIMEOUT).await?;
         ensure!(response.status == StatusCode::OK, "{} {}", response.status, response.body);
-        Self::from_json(&response.body).context("a status that is not as agreed")
+        Self::from_json(&response.body).context("cannot parse the cluster status")
     }
 
     fn from_json(status: &Value) -> Option<Self> {
@@ -59,7 +59,8 @@ impl StatusSummary {
             let id = u32::try_from(group["id"].as_u64()?).ok()?;
             Some((id, number(&group["leader"])?, group["acting_term"].as_u64()?))
         });
-        // Nobody decides on moves while the registry has no leader: then there may be some.
+        // The queue is unknown while the metadata group has no leader, so assume that a move is
+        // pending.
         let queued = count(&status["progress"]["to_do"]).unwrap_or(1);
         let in_progress = u32::try_from(status["moves"].as_array()?.len()).ok()?;
         let mut nodes: Vec<NodeRoles> = nodes.collect::<Option<_>>()?;
@@ -79,24 +80,24 @@ impl StatusSummary {
         })
     }
 
-    /// How many replicas a node holds; none for a node that is not a member.
+    /// Returns the number of replicas on node `id`, or `None` if it is not a member.
     pub fn replica_count(&self, id: u16) -> Option<u32> {
         self.nodes.iter().find(|roles| roles.node == id).map(|roles| roles.replica_count)
     }
 
-    /// Whether these are the members, each group has all its replicas where they should be, and
-    /// nothing moves.
+    /// Returns `true` if the cluster is healthy, has exactly these members and has no pending
+    /// replica moves.
     pub fn is_converged(&self, members: &[u16]) -> bool {
         let ids: Vec<u16> = self.nodes.iter().map(|roles| roles.node).collect();
         self.health == "healthy" && self.pending_moves == 0 && ids == members
     }
 
-    /// Who leads the registry, if anybody does.
+    /// Returns the leader of the metadata group, if there is one.
     pub fn metadata_leader(&self) -> Option<u16> {
         self.leaders.iter().find(|(group, ..)| *group == 0).map(|(_, node, _)| *node)
     }
 
-    /// For which groups who answered acts itself.
+    /// Returns the groups that the reporting node leads, as `(group, term)` pairs.
     pub fn led_groups(&self) -> Vec<(u32, u64)> {
         let led = self.leaders.iter().filter(|(_, node, _)| *node == self.reported_by);
         led.map(|(group, _, term)| (*group, *term)).collect()
@@ -104,35 +105,36 @@ impl StatusSummary {
 }
 
 impl LocalCluster {
-    /// Whether node `id` names a time that is off by about so many seconds.
+    /// Returns `true` if the wall clock of node `id` is offset by about `seconds`, according to its
+    /// `Date` header.
     ///
     /// # Errors
-    /// When its answer has no time.
+    /// Returns an error if the node is unknown or its response has no `Date` header.
     pub async fn has_clock_offset(&self, id: u16, seconds: i64) -> Result<bool> {
         let mut client = self.endpoint(self.node(id)?).rest_client(None);
         let Ok(response) = client.get("/livez", REQUEST_TIMEOUT).await else { return Ok(false) };
-        let date = response.date.context("an answer without a date")?;
+        let date = response.date.context("the response has no Date header")?;
         let offset = i64::try_from(date)? - i64::try_from(unix_seconds())?;
         Ok((offset - seconds).abs() <= CLOCK_TOLERANCE_SECS)
     }
 
-    /// What the first running node that answers says.
+    /// Returns the status from the first running node that responds.
     ///
     /// # Errors
-    /// When none does.
+    /// Returns an error if no node responds.
     pub async fn status(&mut self) -> Result<StatusSummary> {
         let mut last_error = None;
         for id in self.ids() {
             if !self.is_running(id) {
                 continue;
             }
-            let admin = self.node(id)?.admin.context("our nodes have an admin port")?;
+            let admin = self.node(id)?.admin.context("the node has no admin address")?;
             match StatusSummary::fetch(admin).await {
                 Ok(status) => return Ok(status),
                 Err(error) => last_error = Some(error),
             }
         }
-        Err(last_error.context("no node runs")?)
+        Err(last_error.context("no node is running")?)
     }
 }
 
@@ -162,7 +164,7 @@ mod tests {
         status["progress"] = Value::Null;
         assert!(
             !StatusSummary::from_json(&status).unwrap().is_converged(&[1, 2]),
-            "nobody says that it rests"
+            "the cluster should not count as converged while rebalancing progress is unknown"
         );
         assert_eq!(StatusSummary::from_json(&json!({"answered_by": 2})), None);
     }

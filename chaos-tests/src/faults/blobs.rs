@@ -12,14 +12,15 @@ use tokio::time::{Instant, sleep};
 use super::InjectionResult;
 use crate::cluster::LocalCluster;
 
-/// Timeout for a node to notice and repair. It needs about 5 s on an idle machine.
+/// Maximum time for a node to detect and repair missing blobs. It needs about 5 s on an idle
+/// machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Deletes every blob file of `node`, then waits until the node again has each of those files that
-/// all other nodes still have.
+/// Deletes every blob file of `node`, then waits until the node has restored the files that all
+/// other nodes still have.
 ///
-/// Files that another node lacks are not awaited: their blob was released, or was never accepted.
+/// Files that another node lacks are ignored, because their blob was released or never accepted.
 pub(super) async fn delete_and_await_repair(
     cluster: &mut LocalCluster,
     node: u16,
@@ -29,7 +30,7 @@ pub(super) async fn delete_and_await_repair(
     let others = cluster.ids().into_iter().filter(|id| *id != node);
     let others: Vec<PathBuf> = others.map(blob_dir).collect::<Result<_>>()?;
     let mut deleted = list_chunks(&dir)?;
-    // The node removes the files of released blobs at the same time.
+    // Deletion can fail because the node concurrently removes the files of released blobs.
     deleted.retain(|file| fs::remove_file(dir.join(file)).is_ok());
     let needs_repair = |file: &&PathBuf| {
         !dir.join(file).exists() && others.iter().all(|other| other.join(file).exists())
@@ -50,12 +51,12 @@ pub(super) async fn delete_and_await_repair(
     ))))
 }
 
-/// Lists the stored pieces, relative to the blob directory.
+/// Lists the stored chunk files, relative to the blob directory.
 fn list_chunks(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for group in fs::read_dir(dir)? {
         let group = group?;
-        // That directory has the files that are still being written.
+        // The `new` directory contains files that are still being written.
         if group.file_name() == "new" {
             continue;
         }

@@ -1,4 +1,5 @@
-//! Wall clocks that jump, by libfaketime: only of one process, and never its monotonic clock.
+//! Injects wall clock jumps into a single process with libfaketime. The monotonic clock is
+//! unaffected.
 
 use std::{
     ffi::OsString,
@@ -8,12 +9,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// Where distributions put it, below a library directory.
+/// The paths of libfaketime relative to a library directory, as installed by Linux distributions.
 const LIBRARY_NAMES: [&str; 2] = ["faketime/libfaketimeMT.so.1", "faketime/libfaketime.so.1"];
-/// Library directories, and those of an architecture in them.
+/// The library directories to search, together with their architecture-specific subdirectories.
 const LIBRARY_DIRS: [&str; 4] = ["/usr/lib", "/usr/lib64", "/lib", "/usr/local/lib"];
 
-/// The library, if it is there.
+/// Returns the path of libfaketime, if it is installed.
 pub fn find_libfaketime() -> Option<PathBuf> {
     let subdirs = LIBRARY_DIRS.iter().filter_map(|directory| fs::read_dir(directory).ok());
     let subdirs = subdirs.flatten().filter_map(|entry| Some(entry.ok()?.path()));
@@ -24,19 +25,19 @@ pub fn find_libfaketime() -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-/// The wall clock of one process.
+/// A controllable wall clock for one process.
 #[derive(Clone, Debug)]
 pub struct FaultyClock {
-    /// What the process must be started with.
+    /// The path of libfaketime, which the process must load through `LD_PRELOAD`.
     pub library: PathBuf,
     control_file: PathBuf,
 }
 
 impl FaultyClock {
-    /// A right one, steered by a file in `beside`.
+    /// Creates a clock with no offset, controlled by a file in `node_dir`.
     ///
     /// # Errors
-    /// When the library is not there, or the file cannot be written.
+    /// Returns an error if libfaketime is not installed or the control file cannot be written.
     pub fn new(node_dir: &Path) -> Result<Self> {
         let library = find_libfaketime().context("libfaketime is not installed")?;
         fs::create_dir_all(node_dir)?;
@@ -45,23 +46,23 @@ impl FaultyClock {
         Ok(clock)
     }
 
-    /// What the process must find in its environment, beside the library itself.
+    /// Returns the environment variables that the process needs in addition to `LD_PRELOAD`.
     pub fn environment(&self) -> Vec<(&'static str, OsString)> {
         vec![
             ("FAKETIME_TIMESTAMP_FILE", self.control_file.clone().into()),
             ("FAKETIME_CACHE_DURATION", "1".into()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
             ("DONT_FAKE_MONOTONIC", "1".into()),
-            // Neither timers nor the times of files.
+            // Leave file timestamps unchanged, like the monotonic clock.
             ("FAKETIME_DONT_FAKE_STAT", "1".into()),
             ("NO_FAKE_STAT", "1".into()),
         ]
     }
 
-    /// From now on, give or take a second, the clock is off by so much.
+    /// Offsets the clock by `seconds`. The change takes effect within about 1 s.
     ///
     /// # Errors
-    /// When that cannot be written.
+    /// Returns an error if the control file cannot be written.
     pub fn set_offset(&self, seconds: i64) -> Result<()> {
         let temp_file = self.control_file.with_extension("next");
         fs::write(&temp_file, format!("{seconds:+}\n"))?;

@@ -1,4 +1,5 @@
-//! Many clients that all connect at once, and connect anew when their node closes on them.
+//! A connection storm: many clients that connect simultaneously and reconnect whenever they are
+//! disconnected.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -22,28 +23,29 @@ use crate::{
     wire::{AckMode, ClientEndpoint, Device, DialOptions, WsClient},
 };
 
-/// How long one may take to get in: all of them want to at the same moment.
+/// The timeout of one connection attempt. It is long because all clients connect at the same time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long all of them may take: an unoptimised build on a busy machine takes some fifty a second.
+/// Maximum time for all clients to connect. A debug build on a busy machine accepts about 50 per
+/// second.
 const ALL_CONNECTED_TIMEOUT: Duration = Duration::from_secs(150);
-/// The longest pause before the next attempt.
+/// The maximum backoff between connection attempts, in milliseconds.
 const MAX_BACKOFF_MS: u64 = 1000;
-/// Between two looks at how many are in.
+/// The interval between checks of the number of connected clients.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Clients behind one address.
+/// The number of clients that share one source IP address.
 const CLIENTS_PER_IP: usize = 100;
-/// Addresses in the last place of one.
+/// The number of source addresses used in each /24 subnet.
 const HOSTS_PER_SUBNET: usize = 250;
 
 #[derive(Debug, Default)]
 struct Counters {
-    /// How many are connected now.
+    /// The number of clients that are currently connected.
     connected: AtomicU32,
-    /// How often one got in.
+    /// The total number of successful connections.
     connects: AtomicU32,
 }
 
-/// The clients.
+/// The clients of a running connection storm.
 #[derive(Debug)]
 pub(super) struct ConnectionStorm {
     clients: u32,
@@ -53,7 +55,7 @@ pub(super) struct ConnectionStorm {
 }
 
 impl ConnectionStorm {
-    /// Registers so many devices and lets them all connect; answers when all of them are.
+    /// Registers `clients` devices, connects them all and waits until they are connected.
     pub(super) async fn start(nodes: &[SocketAddr], clients: u32) -> Result<Self> {
         let name = format!("storm-{:08x}", rand::random::<u32>());
         let endpoints: Vec<ClientEndpoint> =
@@ -74,38 +76,40 @@ impl ConnectionStorm {
         Ok(storm)
     }
 
-    /// Waits until all are connected.
+    /// Waits until all clients are connected.
     pub(super) async fn wait_all_connected(&self) -> Result<()> {
         let started_at = Instant::now();
         while self.connected() < self.clients {
             let (connected, clients) = (self.connected(), self.clients);
             ensure!(
                 started_at.elapsed() < ALL_CONNECTED_TIMEOUT,
-                "{connected} of {clients} clients are in after {ALL_CONNECTED_TIMEOUT:?}"
+                "only {connected} of {clients} clients are connected after \
+                 {ALL_CONNECTED_TIMEOUT:?}"
             );
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// How many are connected now.
+    /// Returns the number of clients that are currently connected.
     pub(super) fn connected(&self) -> u32 {
         self.counters.connected.load(Ordering::Relaxed)
     }
 
-    /// How often one connected anew.
+    /// Returns the total number of reconnections.
     pub(super) fn reconnects(&self) -> u32 {
         self.counters.connects.load(Ordering::Relaxed).saturating_sub(self.clients)
     }
 
-    /// Lets all go.
+    /// Disconnects all clients.
     pub(super) async fn stop(mut self) {
         self.cancel.cancel();
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-/// Where a client calls from: of one address only some tens of thousands of connections can come.
+/// Returns a client's source address. Several are needed because each address has only tens of
+/// thousands of ephemeral ports.
 fn source_ip(index: usize) -> IpAddr {
     let address = index / CLIENTS_PER_IP;
     let [third, last] = [address / HOSTS_PER_SUBNET, 1 + address % HOSTS_PER_SUBNET];
@@ -122,7 +126,7 @@ async fn run_client(nodes: Vec<SocketAddr>, index: usize, device: Device, counte
         if let Ok(mut socket) = WsClient::connect(dial, &device.api_key, AckMode::Pong).await {
             counters.connected.fetch_add(1, Ordering::Relaxed);
             counters.connects.fetch_add(1, Ordering::Relaxed);
-            // Only the end of the connection ends this.
+            // Read and discard messages until the connection closes.
             while socket.next_text().await.is_ok() {}
             counters.connected.fetch_sub(1, Ordering::Relaxed);
         }

@@ -1,4 +1,5 @@
-//! Damage to files of a node that does not run: what rot, a bad controller or a hasty operator does.
+//! Corrupts the files of a stopped node, to simulate bit rot, a faulty controller or an operator's
+//! mistake.
 
 use std::{
     collections::BTreeMap,
@@ -11,36 +12,36 @@ use anyhow::{Context as _, Result, ensure};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 
-/// The unit in which an old chunk is put back: that of the page cache.
+/// The size of a stale chunk in bytes, which equals one page of the page cache.
 const CHUNK_BYTES: usize = 4096;
-/// Directories of a node's data whose files are damaged: log, state database, snapshots, pieces of blobs. Its
-/// keys and its identity are not among them: without those a node says so and does not start.
+/// The data subdirectories whose files may be corrupted. Keys and identity files are excluded,
+/// because a node cannot start without them.
 const TARGET_DIRS: [&str; 4] = ["log", "state", "snapshots", "blobs"];
 
-/// How a file is damaged.
+/// The way in which a file is corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CorruptionKind {
-    /// One bit of what was written is wrong.
+    /// One bit of the written data is flipped.
     FlippedBit,
-    /// The end of what was written is missing.
+    /// The end of the written data is cut off.
     Truncated,
-    /// A page is as it was a while ago.
+    /// One page is reverted to its earlier content.
     StaleChunk,
 }
 
-/// What is kept of a directory, to put a part of it back later.
+/// An in-memory copy of a node's files, from which stale chunks are taken later.
 #[derive(Debug)]
 pub struct FileSnapshot {
     files: Vec<(PathBuf, Vec<u8>)>,
 }
 
-/// What was done.
+/// The location of an injected corruption.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptionSite {
-    /// In which file, below the node's data.
+    /// The corrupted file, relative to the data directory.
     pub file: PathBuf,
-    /// From which byte on.
+    /// The byte offset at which the corruption starts.
     pub offset: u64,
 }
 
@@ -48,19 +49,20 @@ impl FileSnapshot {
     /// Copies the files of a node, which may be running.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// Returns an error if the data directory cannot be listed.
     pub fn capture(data_dir: &Path) -> Result<Self> {
-        // A file that goes while we look is none that could be put back.
+        // Skip files that are deleted during the copy, because they cannot be reverted later
+        // anyway.
         let read = |path: PathBuf| fs::read(&path).ok().map(|bytes| (path, bytes));
         Ok(Self { files: list_files(data_dir)?.into_iter().filter_map(read).collect() })
     }
 }
 
-/// Damages a file of `data`; `stash` is of a while ago. Nothing where there is nothing to damage
-/// in this manner.
+/// Corrupts a random file in `data_dir`, taking stale chunks from `snapshot`. Returns `None` if no
+/// file is suitable for this kind of corruption.
 ///
 /// # Errors
-/// When files cannot be read or written.
+/// Returns an error if a file cannot be read or written.
 pub fn corrupt_file(
     data_dir: &Path,
     kind: CorruptionKind,
@@ -77,13 +79,17 @@ pub fn corrupt_file(
     Ok(Some(CorruptionSite { file, offset }))
 }
 
-/// All files that may be damaged, in a fixed order.
+/// Lists all files that may be corrupted, in sorted order.
 fn list_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let mut directories: Vec<PathBuf> =
         TARGET_DIRS.iter().map(|name| data_dir.join(name)).collect();
     directories.retain(|directory| directory.is_dir());
-    ensure!(!directories.is_empty(), "{} has none of {TARGET_DIRS:?}", data_dir.display());
+    ensure!(
+        !directories.is_empty(),
+        "{} contains none of the directories {TARGET_DIRS:?}",
+        data_dir.display()
+    );
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -97,8 +103,8 @@ fn list_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// A file that has something in it, and how long its written part is: the rest is reserved space. Each directory is
-/// as likely, however many files it has.
+/// Picks a random file that contains data, and returns it with its length excluding preallocated
+/// space. Each directory is equally likely, regardless of how many files it has.
 fn pick_written_file(data_dir: &Path, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
     let mut files_by_dir: BTreeMap<PathBuf, Vec<(PathBuf, u64)>> = BTreeMap::new();
     for path in list_files(data_dir)? {
@@ -181,14 +187,14 @@ mod tests {
             let after = fs::read(&file).unwrap();
             let changed_bytes = before.iter().zip(&after).filter(|(a, b)| a != b).count();
             assert_eq!((changed_bytes, after.len()), (1, before.len()));
-            // What it was a while ago comes back.
+            // The stale chunk restores the page's earlier content, which undoes the bit flip.
             let stale =
                 corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
             assert!(stale.is_some());
             assert_eq!(fs::read(&file).unwrap(), before);
             let none =
                 corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
-            assert_eq!(none, None, "nothing is stale");
+            assert_eq!(none, None, "no chunk should differ from the snapshot");
             let truncated =
                 corrupt_file(dir.path(), CorruptionKind::Truncated, &snapshot, &mut rng)
                     .unwrap()

@@ -1,4 +1,4 @@
-//! The library that makes disks fail (`preload/powercut.c`), and what it needs for one node.
+//! Builds and configures `preload/powercut.c`, the preloaded library that injects disk faults.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -14,27 +14,27 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::run_directory;
 
-/// Between two looks at whether a fault was met.
+/// The interval between checks of whether a fault rule has been triggered.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The source, as it was when this program was built: it works wherever the program is brought.
+/// The library's C source, embedded so that this program also works outside the source tree.
 const SOURCE_FILES: [(&str, &str); 4] = [
     ("powercut.c", include_str!("../../preload/powercut.c")),
     ("files.h", include_str!("../../preload/files.h")),
     ("rules.h", include_str!("../../preload/rules.h")),
     ("shadow.h", include_str!("../../preload/shadow.h")),
 ];
-/// Names another compiler than `cc`.
+/// The environment variable that overrides the default C compiler, `cc`.
 const COMPILER_ENV_VAR: &str = "CC";
 const DEFAULT_COMPILER: &str = "cc";
 
-/// The built library; it is built on the first call.
+/// Returns the path of the disk fault library, compiling it on the first call.
 ///
 /// # Errors
-/// When there is no C compiler, or it refuses the source.
+/// Returns an error if there is no C compiler or compilation fails.
 pub fn preload_library() -> Result<PathBuf> {
     static CACHED_PATH: Mutex<Option<PathBuf>> = Mutex::new(None);
-    // Held while it is built: the tests of one process begin at the same moment.
+    // Hold the lock while compiling, because tests in the same process start concurrently.
     let mut cached = CACHED_PATH.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(path) = &*cached {
         return Ok(path.clone());
@@ -44,7 +44,7 @@ pub fn preload_library() -> Result<PathBuf> {
     Ok(cached.insert(path).clone())
 }
 
-/// Builds the library into a directory.
+/// Compiles the disk fault library into `directory` and returns its path.
 fn compile(directory: &Path, compiler: &OsStr) -> Result<PathBuf> {
     let build_dir = tempfile::tempdir_in(directory)?;
     for (name, text) in SOURCE_FILES {
@@ -57,31 +57,35 @@ fn compile(directory: &Path, compiler: &OsStr) -> Result<PathBuf> {
     command.arg(&source).args(["-ldl", "-lpthread"]);
     let name = compiler.to_string_lossy();
     let output = command.output().with_context(|| {
-        format!("disks cannot be made to fail: there is no C compiler {name} (Debian package gcc)")
+        format!(
+            "cannot inject disk faults: no C compiler {name} was found (install the Debian \
+             package gcc)"
+        )
     })?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{name} does not compile the library for disks: {stderr}");
-    // Whole under its name: another test process may use it.
+    ensure!(output.status.success(), "{name} failed to compile the disk fault library: {stderr}");
+    // Rename the library into place atomically, because another test process may be loading it.
     let path = directory.join("powercut.so");
     fs::rename(&artifact, &path)?;
     Ok(path)
 }
 
-/// A directory whose disk can be made to fail under one process.
+/// A data directory in which disk faults can be injected for one process.
 #[derive(Clone, Debug)]
 pub struct FaultyDisk {
-    /// The directory under test.
+    /// The directory in which faults are injected.
     pub data_dir: PathBuf,
-    /// What a power cut would leave.
+    /// The directory in which the library tracks what would survive a power cut.
     pub shadow_dir: PathBuf,
     control_file: PathBuf,
 }
 
 impl FaultyDisk {
-    /// For `data`; what is noted lies in `beside`, which must be another directory.
+    /// Creates a faulty disk for `data_dir`. Its control and shadow files go in `node_dir`, which
+    /// must be a different directory.
     ///
     /// # Errors
-    /// When a directory cannot be made.
+    /// Returns an error if a directory cannot be created.
     pub fn new(data_dir: &Path, node_dir: &Path) -> Result<Self> {
         let shadow_dir = node_dir.join("shadow");
         fs::create_dir_all(data_dir)?;
@@ -93,7 +97,8 @@ impl FaultyDisk {
         })
     }
 
-    /// What the process must find in its environment, beside [`preload_library`] as what is loaded first.
+    /// Returns the environment variables that the process needs, in addition to preloading
+    /// [`preload_library`].
     pub fn environment(&self, seed: u64) -> Vec<(&'static str, OsString)> {
         vec![
             ("POWERCUT_DIR", self.data_dir.clone().into()),
@@ -103,11 +108,11 @@ impl FaultyDisk {
         ]
     }
 
-    /// From now on the disk fails by these rules, which `preload/powercut.c` tells; none for a sound
-    /// disk.
+    /// Replaces the disk's fault rules. An empty string clears all faults. `preload/powercut.c`
+    /// documents the syntax.
     ///
     /// # Errors
-    /// When they cannot be written.
+    /// Returns an error if the control file cannot be written.
     pub fn set_rules(&self, rules: &str) -> Result<()> {
         let temp_file = self.control_file.with_extension("next");
         fs::write(&temp_file, format!("{rules}\n"))?;
@@ -116,19 +121,19 @@ impl FaultyDisk {
         Ok(())
     }
 
-    /// Whether a rule has hit a call.
+    /// Returns `true` if a fault rule has affected a system call.
     pub fn is_triggered(&self) -> bool {
         fs::metadata(self.triggered_path()).is_ok_and(|metadata| metadata.len() > 0)
     }
 
-    /// Waits until a rule has hit a call.
+    /// Waits until a fault rule has affected a system call.
     ///
     /// # Errors
-    /// When that does not happen before the deadline.
+    /// Returns an error if that does not happen within `timeout`.
     pub async fn wait_triggered(&self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
         while !self.is_triggered() {
-            ensure!(Instant::now() < deadline, "no fault was met within {timeout:?}");
+            ensure!(Instant::now() < deadline, "no disk fault was triggered within {timeout:?}");
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -148,7 +153,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = compile(dir.path(), OsStr::new(DEFAULT_COMPILER)).unwrap();
         assert!(fs::metadata(path).unwrap().len() > 0);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "only the library should remain in the directory"
+        );
         let error = compile(dir.path(), OsStr::new("no-such-compiler")).unwrap_err();
         assert!(format!("{error:#}").contains("no C compiler no-such-compiler"), "{error:#}");
     }

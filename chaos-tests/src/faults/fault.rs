@@ -1,4 +1,4 @@
-//! What is done to a cluster: the one list of faults, as histories have it.
+//! The faults and recovery actions that the nemesis can perform, as recorded in histories.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -6,208 +6,213 @@ use serde::{Deserialize, Serialize};
 
 use super::UnsyncedWrites;
 
-/// What is done to a cluster. Some last until their remedy, which is a fault of this list, too.
+/// An action of the nemesis. Some faults last until a matching recovery action, which is also a
+/// variant of this enum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Fault {
-    /// `kill -9` of these nodes at once.
+    /// Kills nodes simultaneously with SIGKILL.
     Kill {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// SIGTERM to this node, until its process has ended; it must end with 0.
+    /// Sends SIGTERM to a node and waits for it to exit with status 0.
     Stop {
-        /// Its id.
+        /// The id of the target node.
         node: u16,
     },
-    /// Start of these nodes on their directories, until they are ready.
+    /// Starts nodes on their existing data directories and waits until they are ready.
     Restart {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// SIGSTOP to these nodes.
+    /// Pauses nodes with SIGSTOP.
     Pause {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// These nodes are stopped for a part of each tenth of a second.
+    /// Slows nodes down by pausing them for part of every 100 ms.
     Slow {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// For how much of it they stand still.
+        /// The percentage of time for which the nodes are paused.
         stopped_percent: u8,
     },
-    /// SIGCONT to these nodes, and no slowness any more.
+    /// Resumes paused or slowed nodes with SIGCONT.
     Resume {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// Packets between nodes are dropped where they come in.
+    /// Partitions the network by dropping incoming packets.
     Partition {
-        /// A word for the shape.
+        /// The name of the partition's shape, such as `bridge`.
         shape: String,
-        /// From the first to the second of each pair nothing comes through.
+        /// The cut links, as `(from, to)` node ids. Each pair blocks one direction.
         cuts: Vec<(u16, u16)>,
-        /// To these nodes no client's packet comes through.
+        /// The nodes that clients cannot reach.
         clients: Vec<u16>,
     },
-    /// All packets come through again.
+    /// Heals the network partition.
     Heal,
-    /// What the links between nodes do to datagrams, and to the bytes of tripwires.
+    /// Impairs the links between nodes, for example with packet loss or delay.
     Links {
-        /// What.
+        /// The impairment to apply to every link.
         links: super::Impairment,
     },
-    /// The links are well again.
+    /// Removes the impairment from all links.
     #[serde(rename = "calm")]
     ResetLinks,
-    /// The wall clock of these nodes is off by so much.
+    /// Offsets the wall clocks of nodes.
     Clock {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// By how much, negative for the past.
+        /// The offset in seconds. A negative value moves the clock back.
         seconds: i64,
     },
-    /// The wall clock of these nodes jumps there and back, twice a second.
+    /// Makes the wall clocks of nodes alternate every second between the correct time and an
+    /// offset.
     Strobe {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// How far.
+        /// The offset in seconds.
         seconds: i64,
     },
-    /// The wall clocks are right again.
+    /// Resets the wall clocks of nodes to the correct time.
     #[serde(rename = "clocks-right")]
     ResetClocks {
-        /// Whose.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// Loss of power of these nodes at once.
+    /// Cuts the power of nodes simultaneously.
     PowerCut {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// What it leaves of what was not synced.
+        /// The treatment of writes that were not synced.
         unsynced: UnsyncedWrites,
-        /// Decides the rest.
+        /// The seed for choosing which unsynced writes survive.
         seed: u64,
     },
-    /// The disks of these nodes fail from now on.
+    /// Makes the disks of nodes fail until they are repaired.
     Disk {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// How, as `preload/powercut.c` tells.
+        /// The fault rules, in the syntax documented in `preload/powercut.c`.
         rules: String,
     },
-    /// The disks of these nodes are well again; complete when the nodes are ready.
+    /// Removes all disk faults from nodes and waits until the nodes are ready.
     #[serde(rename = "repair")]
     RepairDisk {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// A file of a killed node is changed behind its back.
+    /// Corrupts a file of a killed node.
     Damage {
-        /// The node.
+        /// The id of the target node.
         node: u16,
-        /// How.
+        /// The kind of corruption.
         how: super::CorruptionKind,
-        /// Decides which file, and where in it.
+        /// The seed for choosing the file and the offset.
         seed: u64,
     },
-    /// Deletes the blob files of a running node. Complete when the node has repaired them.
+    /// Deletes the blob files of a running node and waits until the node has repaired them.
     LoseBlobs {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// A killed node's disk is gone, and everything on it.
+    /// Kills a node and deletes all of its data.
     LoseDisk {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// The registry is told that a node has lost its disk, and the node comes with an empty one.
+    /// Reports a node's lost disk to the metadata group and restarts the node with an empty disk.
     Replace {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// A node that is no member joins, with an empty disk; complete when it holds a replica.
+    /// Adds a new node with an empty disk and waits until it hosts a replica.
     Join {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// A member leaves for good: its replicas move away, it is forgotten and stopped.
+    /// Permanently removes a node: moves its replicas away, removes it from the membership and
+    /// stops it.
     Leave {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// A node is stopped cleanly and started with the other build.
+    /// Gracefully stops a node and restarts it with the given build.
     Upgrade {
-        /// The node.
+        /// The id of the target node.
         node: u16,
-        /// Which of the two builds.
+        /// The build to run after the restart.
         build: Build,
     },
-    /// A node is drained by its operator and restarted; complete when the cluster is whole.
+    /// Drains and restarts a node, then waits until the cluster is healthy.
     Drain {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// A node restarts from an older copy of its data directory. The fault is complete when the
-    /// node has noticed the rollback and is re-seeded.
+    /// Restarts a node from an older copy of its data directory, then waits until it has detected
+    /// the rollback and been re-seeded.
     Rollback {
-        /// The node.
+        /// The id of the target node.
         node: u16,
     },
-    /// The certificates of all nodes become due; complete when each has renewed its own.
+    /// Makes the certificates of all nodes due for renewal and waits until each node has renewed
+    /// its own.
     Renew,
-    /// The running cluster is backed up.
+    /// Backs up the running cluster.
     Backup,
-    /// All nodes are killed, and their disks are made of the last backup, for a new cluster.
+    /// Kills all nodes and restores their disks from the last backup, as a new cluster.
     Restore {
-        /// Their ids.
+        /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// So many senders more, without a pause between messages.
+    /// Adds senders that send as fast as they can.
     Overload {
-        /// How many.
+        /// The number of additional senders.
         senders: u32,
     },
-    /// The additional senders stop.
+    /// Stops the additional load of an overload or connection storm.
     #[serde(rename = "load-ends")]
     StopLoad,
-    /// Everything that still goes on is ended; complete when the cluster is whole.
+    /// Ends all remaining faults and waits until the cluster is healthy.
     #[serde(rename = "settle")]
     HealAll,
-    /// So many clients connect at once; each connects anew when its node closes on it.
+    /// Starts a connection storm: many clients connect simultaneously and reconnect whenever they
+    /// are disconnected.
     Storm {
-        /// How many.
+        /// The number of clients.
         clients: u32,
     },
 }
 
-/// One of the two builds of an upgrade.
+/// Selects one of the two builds in an upgrade test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Build {
-    /// The one the cluster was started with.
+    /// The build that the cluster was started with.
     First,
-    /// The other one.
+    /// The build given with `--upgrade-to`.
     Second,
 }
 
-/// What a fault means for who can be counted on.
+/// The effect of a fault on which nodes can take part in a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuorumEffect {
-    /// These nodes are of no use to a majority.
+    /// The given nodes can no longer take part in a quorum.
     Down(Vec<u16>),
-    /// These are again.
+    /// The given nodes can take part in a quorum again.
     Up(Vec<u16>),
-    /// Everybody who is there can be reached again.
+    /// The partition has ended, and all running nodes are reachable again.
     Reconnected,
-    /// Everybody stays.
+    /// The set of available nodes does not change.
     Unchanged,
 }
 
 impl Fault {
-    /// Its word, as histories and profiles have it.
+    /// Returns the name of this kind of fault, as used in histories and profiles.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",
@@ -245,7 +250,7 @@ impl Fault {
         }
     }
 
-    /// Whether it ends another fault and is none by itself.
+    /// Returns `true` if this is a recovery action that ends an earlier fault.
     pub fn is_recovery(&self) -> bool {
         matches!(
             self,
@@ -261,7 +266,8 @@ impl Fault {
         )
     }
 
-    /// Whether a cluster must bring it to its end: what is indeterminate then is a broken promise.
+    /// Returns `true` if the cluster must complete this action, so that an indeterminate outcome is
+    /// an anomaly.
     pub fn must_succeed(&self) -> bool {
         let is_operation = matches!(
             self,
@@ -279,7 +285,7 @@ impl Fault {
         is_operation || self.is_recovery()
     }
 
-    /// The nodes it is done to.
+    /// Returns the ids of the nodes that the fault targets.
     pub fn nodes(&self) -> Vec<u16> {
         match self {
             Self::Kill { nodes }
@@ -321,13 +327,13 @@ impl Fault {
         }
     }
 
-    /// What it means for a cluster of nodes 1 to `nodes`.
+    /// Returns the fault's effect on the quorum of a cluster with node ids 1 to `nodes`.
     pub fn quorum_effect(&self, nodes: usize) -> QuorumEffect {
         match self {
             Self::Kill { nodes }
             | Self::PowerCut { nodes, .. }
             | Self::Pause { nodes }
-            // A node whose disk fails is of no use to a majority.
+            // A node with a failing disk cannot take part in a quorum.
             | Self::Disk { nodes, .. }
             | Self::Restore { nodes } => QuorumEffect::Down(nodes.clone()),
             Self::Stop { node } | Self::LoseDisk { node } | Self::Damage { node, .. } => {
@@ -339,11 +345,11 @@ impl Fault {
             Self::Replace { node } => QuorumEffect::Up(vec![*node]),
             Self::Partition { cuts, .. } => QuorumEffect::Down(isolated_nodes(nodes, cuts)),
             Self::Heal | Self::HealAll => QuorumEffect::Reconnected,
-            // One node is away at a time, and comes back before the fault is complete.
+            // These take down one node at a time, and it returns before the fault completes.
             Self::Upgrade { .. }
             | Self::Drain { .. }
             | Self::Rollback { .. }
-            // Who comes or goes is none of those that a majority needs at that moment.
+            // A joining or leaving node is not needed for a quorum at that moment.
             | Self::Join { .. }
             | Self::Leave { .. }
             | Self::Slow { .. }
@@ -362,10 +368,10 @@ impl Fault {
     }
 }
 
-/// Whom `cuts` leave outside of the largest set of nodes that all reach each other both ways; the
-/// lowest ids win where several are as large. Clusters are small: all sets are tried.
+/// Returns the nodes outside the largest set whose members can all reach each other despite `cuts`.
+/// Ties favor the lowest ids. Clusters are small, so every set is tried.
 fn isolated_nodes(node_count: usize, cuts: &[(u16, u16)]) -> Vec<u16> {
-    let count = u16::try_from(node_count.min(16)).expect("sixteen at most");
+    let count = u16::try_from(node_count.min(16)).expect("the count is capped at 16");
     let is_fully_connected = |set: u32| {
         !cuts.iter().any(|(from, to)| {
             let contains = |node: u16| (1..=count).contains(&node) && set & (1 << (node - 1)) != 0;
@@ -412,12 +418,13 @@ mod tests {
         let bidirectional = |a, b| [(a, b), (b, a)];
         assert_eq!(isolated_nodes(3, &[]), Vec::<u16>::new());
         assert_eq!(isolated_nodes(3, &[bidirectional(1, 2), bidirectional(1, 3)].concat()), [1]);
-        // A bridge: 3 hears both, they do not hear each other; one way is enough.
+        // In this bridge, node 3 reaches both others. Cutting one direction between nodes 1 and 2
+        // separates them.
         assert_eq!(isolated_nodes(3, &[(1, 2)]), [2]);
         let halves: Vec<_> =
             [1, 2].iter().flat_map(|a| [3, 4, 5].map(|b| bidirectional(*a, b)).concat()).collect();
         assert_eq!(isolated_nodes(5, &halves), [1, 2]);
-        // Everybody alone: no majority.
+        // Every node is isolated, so there is no majority.
         let all_isolated = [bidirectional(1, 2), bidirectional(1, 3), bidirectional(2, 3)].concat();
         assert_eq!(isolated_nodes(3, &all_isolated).len(), 2);
     }

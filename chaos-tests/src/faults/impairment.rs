@@ -1,44 +1,48 @@
-//! What a bad link does to datagrams: pure, decided by a seed.
+//! Decides how an impaired link treats each datagram. The decisions are deterministic for a given
+//! seed.
 
 use std::{fmt, time::Duration};
 
 use rand::{Rng as _, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
-/// The most copies that one datagram becomes.
+/// The number of copies that are delivered of a duplicated datagram.
 const MAX_COPIES: usize = 2;
 
-/// How a link is impaired. All zero is a sound one.
+/// The impairment of a network link. All zeros means a healthy link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Impairment {
-    /// So many datagrams of a thousand are lost.
+    /// The number of datagrams per 1,000 that are dropped.
     pub loss_per_mille: u16,
-    /// Each takes so much longer.
+    /// The delay added to each datagram, in milliseconds.
     pub delay_ms: u32,
-    /// And up to so much more: where it is longer than the time between two, they change places.
+    /// The maximum additional random delay, in milliseconds. Jitter larger than the gap between
+    /// datagrams reorders them.
     pub jitter_ms: u32,
-    /// So many of a thousand come at once and overtake what is delayed.
+    /// The number of datagrams per 1,000 that skip the delay and overtake earlier ones.
     pub reorder_per_mille: u16,
-    /// So many of a thousand come twice.
+    /// The number of datagrams per 1,000 that are duplicated.
     pub duplicate_per_mille: u16,
-    /// In so many of a thousand one bit is wrong.
+    /// The number of datagrams per 1,000 in which one bit is flipped.
     pub corrupt_per_mille: u16,
-    /// More bytes a second than this wait, and are lost when the queue is full; 0 for no bound.
+    /// The bandwidth limit in bytes per second, or 0 for none. Excess datagrams are queued, and
+    /// dropped if the queue is full.
     pub rate_bytes: u64,
 }
 
-/// What becomes of one datagram.
+/// The delays and corruption to apply to one datagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatagramPlan {
-    /// When each copy leaves, from now; none when it is lost.
+    /// The delay before each copy is sent. Empty if the datagram is dropped.
     pub delays: Vec<Duration>,
-    /// Which bit is wrong.
+    /// The index of the bit to flip, if any.
     pub flipped_bit: Option<usize>,
 }
 
 impl Impairment {
-    /// Decides what becomes of a datagram of `bytes` bytes; the rate is the proxy's business.
+    /// Decides how to treat a datagram of `len` bytes. The proxy applies the bandwidth limit
+    /// separately.
     pub fn plan(&self, len: usize, rng: &mut SmallRng) -> DatagramPlan {
         let mut roll = |per_mille: u16| per_mille > 0 && rng.random_range(0..1000) < per_mille;
         if roll(self.loss_per_mille) {
@@ -60,7 +64,7 @@ impl Impairment {
         DatagramPlan { delays, flipped_bit }
     }
 
-    /// Whether it does nothing.
+    /// Returns `true` if the link is not impaired.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
@@ -71,10 +75,10 @@ impl fmt::Display for Impairment {
         let per_mille = |value: u16, label: &str| (value > 0).then(|| format!("{value} ‰ {label}"));
         let parts = [
             per_mille(self.loss_per_mille, "lost"),
-            (self.delay_ms > 0).then(|| format!("{} ms", self.delay_ms)),
+            (self.delay_ms > 0).then(|| format!("delay {} ms", self.delay_ms)),
             (self.jitter_ms > 0).then(|| format!("jitter {} ms", self.jitter_ms)),
-            per_mille(self.reorder_per_mille, "overtake"),
-            per_mille(self.duplicate_per_mille, "doubled"),
+            per_mille(self.reorder_per_mille, "reordered"),
+            per_mille(self.duplicate_per_mille, "duplicated"),
             per_mille(self.corrupt_per_mille, "corrupted"),
             (self.rate_bytes > 0).then(|| format!("{} KB/s", self.rate_bytes / 1000)),
         ];
@@ -124,7 +128,11 @@ mod tests {
         for delay in delays {
             assert!((10_000..=15_000).contains(&delay.as_micros()), "{delay:?}");
         }
-        assert_eq!(samples, super::tests::plans(impairment, 7), "a seed decides everything");
+        assert_eq!(
+            samples,
+            super::tests::plans(impairment, 7),
+            "the same seed should produce the same plans"
+        );
         assert_ne!(samples, super::tests::plans(impairment, 8));
     }
 }

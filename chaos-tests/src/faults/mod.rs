@@ -1,10 +1,11 @@
-//! What is done to a cluster, written into the history.
+//! Fault injection. Every fault and its outcome is recorded in the history.
 //!
-//! * [`Fault`] is the list of all that can be done; [`Nemesis`] does it, and says what came of it.
-//! * [`disk`] builds the library that makes disks fail, and sets it for one node.
-//! * [`power_cut`] cuts the power; [`corruption`] changes files of a node that does not run.
-//! * [`netfilter`] drops packets in an own network namespace; [`LinkProxies`] are proxies that lose, delay
-//!   and change them.
+//! * [`Fault`] lists all faults and recovery actions. [`Nemesis`] injects them and reports the
+//!   outcome.
+//! * [`disk`] builds and configures the preloaded library that injects disk errors.
+//! * [`power_cut`] simulates power loss, and [`corruption`] corrupts the files of a stopped node.
+//! * [`netfilter`] creates partitions inside a private network namespace.
+//! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
 //! * [`clock`] makes wall clocks jump.
 
 mod blobs;

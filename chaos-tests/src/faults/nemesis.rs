@@ -1,8 +1,8 @@
-//! Inflicts faults, one call each, and writes down what came of them.
+//! The nemesis, which injects faults and records their outcomes in the history.
 //!
-//! A fault is *installed* once something showed its effect (a process is gone, a packet was dropped, a
-//! call failed), *skipped* where this machine cannot do it, and *indeterminate* where nothing shows
-//! that it happened.
+//! A fault is *installed* once its effect has been observed, such as an exited process, a dropped
+//! packet or a failed system call. It is *skipped* if this machine cannot inject it, and
+//! *indeterminate* if there is no evidence that it took effect.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -27,41 +27,42 @@ use crate::{
     workload::Workload,
 };
 
-/// How long the effect of a fault may take to show: longer than nodes are silent to each other.
+/// Maximum time for a fault's effect to be observed. It exceeds the longest silence between nodes.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a cluster may take to be whole after the last fault.
+/// Maximum time for the cluster to become healthy after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a clock takes at most to read where it should stand, twice over.
+/// The time to wait for a new clock offset to take effect, which is twice libfaketime's reload
+/// interval.
 const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
-/// Between two looks for it.
+/// The interval between checks for a fault's effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What came of a fault.
+/// The outcome of injecting a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InjectionResult {
-    /// It happened; what showed it, if that is not plain.
+    /// The fault took effect. Contains a description of the evidence, unless it is obvious.
     Installed(Option<String>),
-    /// It cannot be done here.
+    /// The fault cannot be injected in this environment, for the given reason.
     Skipped(String),
-    /// Perhaps it happened.
+    /// The fault may or may not have taken effect, for the given reason.
     Indeterminate(String),
 }
 
-/// Whoever inflicts faults.
+/// Injects faults into a cluster and records them in the history.
 #[derive(Debug)]
 pub struct Nemesis {
     recorder: Recorder,
-    /// Of each node what is done to it again and again.
+    /// The active throttling or clock strobing task of each node.
     periodic_faults: BTreeMap<u16, PeriodicFault>,
     file_snapshots: BTreeMap<u16, FileSnapshot>,
     storm: Option<ConnectionStorm>,
     is_partitioned: bool,
-    /// The other build of an upgrade.
+    /// The second binary of an upgrade test.
     upgrade_binary: Option<PathBuf>,
 }
 
 impl Nemesis {
-    /// One that has done nothing yet; `second` is the other build of an upgrade.
+    /// Creates a nemesis. `upgrade_binary` is the second binary for upgrade faults.
     pub fn new(recorder: &Recorder, upgrade_binary: Option<PathBuf>) -> Self {
         Self {
             recorder: recorder.clone(),
@@ -73,7 +74,7 @@ impl Nemesis {
         }
     }
 
-    /// Inflicts a fault and writes it down. A remedy is complete when the nodes are ready.
+    /// Injects a fault and records its outcome. A recovery action returns once the nodes are ready.
     pub async fn inject(
         &mut self,
         cluster: &mut LocalCluster,
@@ -97,10 +98,11 @@ impl Nemesis {
         result
     }
 
-    /// Takes a look at the files of a node, so that a part of them can be put back later.
+    /// Copies a node's files, so that a later corruption fault can revert a chunk to its old
+    /// content.
     ///
     /// # Errors
-    /// When they cannot be read.
+    /// Returns an error if the node is unknown or its files cannot be listed.
     pub fn snapshot_files(&mut self, cluster: &LocalCluster, node: u16) -> Result<()> {
         self.file_snapshots.insert(node, FileSnapshot::capture(&cluster.node(node)?.data_dir)?);
         Ok(())
@@ -160,12 +162,15 @@ impl Nemesis {
                 return super::blobs::delete_and_await_repair(cluster, *node).await;
             }
             Fault::Drain { node } => {
-                let reason = format!("it led {} groups, then none", cluster.drain(*node).await?);
+                let reason = format!(
+                    "the node led {} groups before the drain and none after",
+                    cluster.drain(*node).await?
+                );
                 return Ok(InjectionResult::Installed(Some(reason)));
             }
             Fault::Renew => {
                 let reason = format!(
-                    "{} nodes serve with new certificates",
+                    "{} nodes renewed their certificates",
                     cluster.renew_certificates().await?
                 );
                 return Ok(InjectionResult::Installed(Some(reason)));
@@ -222,7 +227,7 @@ impl Nemesis {
         clients: &[u16],
     ) -> Result<InjectionResult> {
         if !namespace::is_inside() {
-            let reason = "partitions need an own network namespace";
+            let reason = "partitions require a private network namespace";
             return Ok(InjectionResult::Skipped(reason.to_owned()));
         }
         let port = |node: &u16| anyhow::Ok((*node, cluster.node(*node)?.http.port()));
@@ -258,25 +263,28 @@ impl Nemesis {
             Fault::Clock { seconds, .. } | Fault::Strobe { seconds, .. } if *seconds > 0 => {
                 *seconds
             }
-            // Servers keep the date of their answers until the clock is past it: of a clock that
-            // goes back nothing shows. The library reads what it is told every second.
+            // A backward jump cannot be observed, because servers cache the `Date` header until the
+            // clock passes it. Wait for libfaketime to reload the offset, which it does every
+            // second.
             _ => {
                 sleep(CLOCK_RELOAD_DELAY).await;
-                return Ok(InjectionResult::Installed(Some("the clocks have read it".to_owned())));
+                return Ok(InjectionResult::Installed(Some(
+                    "waited for the clock offset to be reloaded".to_owned(),
+                )));
             }
         };
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
         for node in nodes {
-            // Every answer names its sender's time.
+            // The `Date` header of each response shows the node's wall clock.
             while !cluster.has_clock_offset(node, offset).await? {
                 if Instant::now() > deadline {
-                    bail!("node {node} does not say that its clock is off by {offset} s");
+                    bail!("node {node} does not report a clock offset of {offset} s");
                 }
                 sleep(POLL_INTERVAL).await;
             }
         }
         Ok(InjectionResult::Installed(Some(format!(
-            "the nodes say so in their answers ({offset:+} s)"
+            "the Date headers show an offset of {offset:+} s"
         ))))
     }
 
@@ -296,12 +304,12 @@ impl Nemesis {
                 cluster.kill(nodes).await?;
                 let mut reports = Vec::new();
                 for node in nodes {
-                    // Each node's own, so that the nodes lose different things.
+                    // Use a different seed for each node, so that the nodes lose different writes.
                     let mut rng = SmallRng::seed_from_u64(seed ^ u64::from(*node));
                     let report = power_cut::simulate(cluster.disk(*node)?, *unsynced, &mut rng)
-                        .with_context(|| format!("the power cut of node {node}"))?;
+                        .with_context(|| format!("cannot simulate a power cut on node {node}"))?;
                     reports.push(format!(
-                        "node {node}: {} of {} unsynced bytes kept",
+                        "node {node}: {} of {} unsynced bytes survived",
                         report.surviving_bytes, report.unsynced_bytes
                     ));
                 }
@@ -323,7 +331,10 @@ impl Nemesis {
             }
             Fault::Damage { node, how, seed } => {
                 let data_dir = cluster.node(*node)?.data_dir.clone();
-                ensure!(!cluster.is_running(*node), "node {node} runs: its files are not touched");
+                ensure!(
+                    !cluster.is_running(*node),
+                    "cannot corrupt the files of node {node} while it is running"
+                );
                 return self.corrupt_file(&data_dir, *node, *how, *seed);
             }
             Fault::LoseDisk { node } => {
@@ -332,7 +343,7 @@ impl Nemesis {
                 }
                 cluster.wipe_disk(*node)?;
             }
-            _ => unreachable!("these are the faults of disks"),
+            _ => unreachable!("`apply` passes only disk faults to this function"),
         }
         Ok(InjectionResult::Installed(None))
     }
@@ -355,9 +366,9 @@ impl Nemesis {
                 site.file.display(),
                 site.offset
             ))),
-            None => {
-                InjectionResult::Skipped("there is nothing to damage in this manner".to_owned())
-            }
+            None => InjectionResult::Skipped(
+                "no file is suitable for this kind of corruption".to_owned(),
+            ),
         })
     }
 
@@ -371,7 +382,7 @@ impl Nemesis {
             (Build::First, _) => cluster.initial_binary()?,
             (Build::Second, Some(upgrade_binary)) => upgrade_binary.clone(),
             (Build::Second, None) => {
-                let reason = "there is no second build: name it with --upgrade-to";
+                let reason = "no second build was given: specify one with --upgrade-to";
                 return Ok(InjectionResult::Skipped(reason.to_owned()));
             }
         };
@@ -382,8 +393,7 @@ impl Nemesis {
         Ok(InjectionResult::Installed(None))
     }
 
-    /// Ends everything that goes on by itself, starts who does not run, and waits until the cluster
-    /// is whole.
+    /// Ends all ongoing faults, restarts stopped nodes and waits until the cluster is healthy.
     async fn heal_all(
         &mut self,
         cluster: &mut LocalCluster,
@@ -415,7 +425,8 @@ impl Nemesis {
     }
 }
 
-/// Whom a fault hits, and what they are now; nothing where nobody can be asked.
+/// Returns the current Raft roles of the nodes that a fault targets. Returns an empty list if the
+/// status is unavailable.
 async fn target_roles(cluster: &mut LocalCluster, fault: &Fault) -> Vec<NodeRoles> {
     let nodes = fault.nodes();
     if fault.is_recovery() || nodes.is_empty() {
@@ -425,16 +436,16 @@ async fn target_roles(cluster: &mut LocalCluster, fault: &Fault) -> Vec<NodeRole
     status.nodes.into_iter().filter(|roles| nodes.contains(&roles.node)).collect()
 }
 
-/// Ends a storm once all its clients have found a node again.
+/// Waits until all clients of a connection storm have reconnected, then stops the storm.
 async fn stop_storm(storm: ConnectionStorm) -> Result<InjectionResult> {
     storm.wait_all_connected().await?;
     let (connected, reconnects) = (storm.connected(), storm.reconnects());
     storm.stop().await;
-    let reason = format!("{connected} clients are connected, {reconnects} times one had come anew");
+    let reason = format!("{connected} clients are connected after {reconnects} reconnections");
     Ok(InjectionResult::Installed(Some(reason)))
 }
 
-/// Changes who is a member, and brings back who lost its disk.
+/// Adds, removes or replaces a node.
 async fn apply_membership_fault(
     cluster: &mut LocalCluster,
     fault: &Fault,
@@ -444,12 +455,12 @@ async fn apply_membership_fault(
             let status = cluster.join(*node).await?;
             let replica_count = status.replica_count(*node).unwrap_or_default();
             Some(format!(
-                "{replica_count} replicas are there, {} groups move",
+                "the node hosts {replica_count} replicas, {} moves are pending",
                 status.pending_moves
             ))
         }
         Fault::Leave { node } => {
-            Some(format!("{} replicas moved away", cluster.leave(*node).await?))
+            Some(format!("{} replicas moved to other nodes", cluster.leave(*node).await?))
         }
         Fault::Replace { node } => {
             cluster.replace_node(*node).await?;
@@ -457,7 +468,7 @@ async fn apply_membership_fault(
             wait_all_ready(cluster, &[*node]).await?;
             None
         }
-        _ => unreachable!("these are the changes of membership"),
+        _ => unreachable!("`apply` passes only membership faults to this function"),
     };
     Ok(InjectionResult::Installed(reason))
 }
@@ -479,7 +490,8 @@ async fn impair_links(cluster: &LocalCluster, impairment: Impairment) -> Result<
     confirm_installed(|| Ok(proxies.stats().impaired - before), "datagrams were impaired").await
 }
 
-/// Waits until a count is not zero any more.
+/// Polls `read_count` until it is nonzero, which confirms that a fault is installed. Returns an
+/// indeterminate result on timeout.
 async fn confirm_installed(
     mut read_count: impl FnMut() -> Result<u64>,
     description: &str,

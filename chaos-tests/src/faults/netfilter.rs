@@ -1,5 +1,5 @@
-//! Partitions by nftables, on the input hook of an own network namespace: what comes in from a node
-//! that is cut off is dropped. Never done outside of such a namespace.
+//! Creates network partitions with nftables rules that drop incoming packets. Used only inside a
+//! private network namespace.
 
 use std::{
     io::Write as _,
@@ -11,38 +11,38 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{node_ip, proxy_ip};
 
-/// The table that is ours.
+/// The nftables table that holds the partition rules.
 const TABLE: &str = "inet heliograph_chaos";
 
-/// What is to be dropped.
+/// The traffic that a partition drops.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DropRules {
-    /// From the first node to the second nothing comes through.
+    /// The cut links, as `(from, to)` node ids. Each pair blocks one direction.
     pub links: Vec<(u16, u16)>,
-    /// To these nodes' ports for clients nothing comes through; with the port.
+    /// The client ports to block, as `(node id, port)` pairs.
     pub clients: Vec<(u16, u16)>,
 }
 
-/// Puts `cuts` in place of what was there.
+/// Installs `drop_rules`, replacing any previous rules.
 ///
 /// # Errors
-/// When nftables refuses.
+/// Returns an error if `nft` is missing or rejects the rules.
 pub fn install(drop_rules: &DropRules) -> Result<()> {
     nft(&["-f", "-"], &ruleset(drop_rules)).map(drop)
 }
 
-/// Lets everything through again.
+/// Removes all partition rules.
 ///
 /// # Errors
-/// When nftables refuses.
+/// Returns an error if `nft` is missing or fails.
 pub fn remove() -> Result<()> {
     nft(&["-f", "-"], &format!("add table {TABLE}\ndelete table {TABLE}\n")).map(drop)
 }
 
-/// How many packets were dropped since the cuts were installed.
+/// Returns the number of packets dropped since the rules were installed.
 ///
 /// # Errors
-/// When nftables does not answer, or there are no cuts.
+/// Returns an error if `nft` fails or no rules are installed.
 pub fn dropped_packets() -> Result<u64> {
     let table: Vec<&str> = ["list", "table"].into_iter().chain(TABLE.split(' ')).collect();
     Ok(sum_packet_counters(&nft(&table, "")?))
@@ -57,14 +57,16 @@ fn sum_packet_counters(listing: &str) -> u64 {
     sum
 }
 
-/// The rules: as one transaction, so that there is no moment without any.
+/// Returns an nftables script that replaces the rules in one transaction, so that no packet slips
+/// through in between.
 fn ruleset(drop_rules: &DropRules) -> String {
     let drop_rule =
         |from: IpAddr, to: IpAddr| format!("    ip saddr {from} ip daddr {to} counter drop\n");
     let mut rules = String::new();
     for &(from, to) in &drop_rules.links {
         rules += &drop_rule(node_ip(from), node_ip(to));
-        // With proxies: to the one in front of the other; from one's own, what is answered.
+        // With proxied links, also drop packets to the target's proxy and replies from the source's
+        // proxy.
         rules += &drop_rule(node_ip(from), proxy_ip(to));
         rules += &drop_rule(proxy_ip(from), node_ip(to));
     }
@@ -84,8 +86,8 @@ fn nft(args: &[&str], input: &str) -> Result<String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("nft cannot be run (Debian package nftables)")?;
-    let mut stdin = child.stdin.take().context("the pipe was just made")?;
+        .context("cannot run `nft`: install the Debian package nftables")?;
+    let mut stdin = child.stdin.take().context("the stdin of `nft` is not a pipe")?;
     stdin.write_all(input.as_bytes())?;
     drop(stdin);
     let output = child.wait_with_output()?;

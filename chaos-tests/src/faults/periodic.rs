@@ -1,4 +1,5 @@
-//! What is done to one node again and again until it is ended.
+//! Faults that act on a node repeatedly until they are stopped: process throttling and clock
+//! strobing.
 
 use std::time::Duration;
 
@@ -9,12 +10,13 @@ use tokio_util::sync::CancellationToken;
 use super::FaultyClock;
 use crate::cluster::ProcessHandle;
 
-/// The period of a slow node: so short that no detector calls it dead for one of them.
+/// The length of one throttling cycle. It is too short for a single pause to trigger the failure
+/// detector.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(100);
-/// How long a strobing clock stays where it is.
+/// The interval between jumps of a strobing clock.
 const STROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A task that goes on until it is ended.
+/// A background task that applies a fault until it is stopped.
 #[derive(Debug)]
 pub(super) struct PeriodicFault {
     cancel: CancellationToken,
@@ -33,19 +35,19 @@ impl PeriodicFault {
         }
     }
 
-    /// Ends it, and waits until it has.
+    /// Cancels the task and waits for it to finish.
     pub(super) async fn stop(self) {
         self.cancel.cancel();
-        // It ends by the token; a panic in it is one of ours and was printed.
+        // The task fails only by panicking, and the panic has already been printed.
         let _ = self.task.await;
     }
 }
 
-/// Stops a process for so much of each period.
+/// Pauses a process for `stopped_percent` percent of each throttling cycle.
 pub(super) fn throttle_process(process: ProcessHandle, stopped_percent: u8) -> PeriodicFault {
     let stopped = THROTTLE_PERIOD * u32::from(stopped_percent.min(100)) / 100;
     PeriodicFault::spawn(async move {
-        // A process that has ended takes no signal, and needs none.
+        // Signaling fails once the process has exited, which ends the loop.
         while process.signal(Signal::STOP).is_ok() {
             sleep(stopped).await;
             let _ = process.signal(Signal::CONT);
@@ -54,7 +56,7 @@ pub(super) fn throttle_process(process: ProcessHandle, stopped_percent: u8) -> P
     })
 }
 
-/// Lets a clock jump there and back.
+/// Makes a clock alternate between an offset of `seconds` and the correct time.
 pub(super) fn strobe_clock(clock: FaultyClock, seconds: i64) -> PeriodicFault {
     PeriodicFault::spawn(async move {
         while clock.set_offset(seconds).is_ok() {

@@ -1,5 +1,7 @@
-//! The power cut: puts what the disk holds for certain, and of the rest what chance leaves, in place
-//! of what a killed process wrote. The files are told in `preload/powercut.c`.
+//! Simulates a power cut by rebuilding a killed process's data directory.
+//!
+//! The result contains all synced data and a chosen subset of the unsynced writes.
+//! `preload/powercut.c` documents the shadow files that this module reads.
 
 use std::{
     collections::BTreeMap,
@@ -14,45 +16,46 @@ use serde::{Deserialize, Serialize};
 
 use super::FaultyDisk;
 
-/// The unit in which disks write: a torn write ends at a multiple of it.
+/// The disk sector size in bytes. A torn write ends on a sector boundary.
 const SECTOR_BYTES: u64 = 512;
-/// The unit in which the page cache is written back.
+/// The page size in bytes, which is the unit in which the page cache is written back.
 const PAGE_BYTES: u64 = 4096;
-/// A record of the journal.
+/// The size of a journal record in bytes.
 const RECORD_BYTES: usize = 32;
 
-/// What a power cut leaves of what was not synced.
+/// Selects which unsynced writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnsyncedWrites {
-    /// Nothing.
+    /// No unsynced write survives.
     Lost,
-    /// A prefix of the very last write, nothing else.
+    /// Only a prefix of the most recent write survives.
     Torn,
-    /// Any pages of any file, and of each directory the names as of its last sync or as of now.
+    /// A random subset of pages survives. Each directory randomly keeps either its synced or its
+    /// current entries.
     SomePages,
-    /// All of it.
+    /// All unsynced writes survive.
     Kept,
 }
 
 impl UnsyncedWrites {
-    /// All of them, in turn.
+    /// All variants, for tests that cycle through them.
     pub const ALL: [Self; 4] = [Self::Lost, Self::Torn, Self::SomePages, Self::Kept];
 }
 
-/// What a cut did.
+/// The amount of unsynced data that a power cut affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PowerCutReport {
-    /// Bytes that had been written and not synced.
+    /// The number of bytes that had been written but not synced.
     pub unsynced_bytes: u64,
-    /// How many of them are there after the cut.
+    /// The number of unsynced bytes that survived.
     pub surviving_bytes: u64,
 }
 
-/// Cuts the power of a disk. Its process must be gone.
+/// Simulates a power cut on `disk`. The process that used the disk must have exited.
 ///
 /// # Errors
-/// When the files are not as agreed, or cannot be written.
+/// Returns an error if the shadow files are malformed or the data directory cannot be rewritten.
 pub fn simulate(
     disk: &FaultyDisk,
     unsynced: UnsyncedWrites,
@@ -71,7 +74,7 @@ pub fn simulate(
     fs::create_dir(&staging_dir)?;
     power_cut.rebuild_dir(None, &disk.data_dir, &staging_dir)?;
     let report = power_cut.report;
-    // The directory itself stays: it has its owner and its mode.
+    // Keep the data directory itself, to preserve its owner and mode.
     clear_dir(&disk.data_dir)?;
     for entry in fs::read_dir(&staging_dir)? {
         let entry = entry?;
@@ -81,10 +84,10 @@ pub fn simulate(
     Ok(report)
 }
 
-/// Empties a directory, which stays with its owner and its mode.
+/// Deletes the contents of a directory, but keeps the directory with its owner and mode.
 ///
 /// # Errors
-/// When something in it cannot be removed.
+/// Returns an error if an entry cannot be removed.
 pub fn clear_dir(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -96,14 +99,14 @@ pub fn clear_dir(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What the library noted.
+/// The file activity that the preloaded library recorded.
 #[derive(Debug, Default)]
 struct Journal {
-    /// The living file of each inode.
+    /// Maps each inode to the id of the file that currently uses it.
     file_ids: BTreeMap<u64, u64>,
-    /// What of each file was written since its last sync.
+    /// The byte ranges written to each file since its last sync.
     dirty: BTreeMap<u64, Vec<(u64, u64)>>,
-    /// The file of the last write.
+    /// The id of the most recently written file.
     last_written: Option<u64>,
 }
 
@@ -115,7 +118,7 @@ impl Journal {
         for record in bytes.chunks_exact(RECORD_BYTES) {
             let field = |index: usize| {
                 let bytes =
-                    record[8 * index..8 * index + 8].try_into().expect("eight bytes are eight");
+                    record[8 * index..8 * index + 8].try_into().expect("the slice is 8 bytes long");
                 u64::from_ne_bytes(bytes)
             };
             let (kind, file_id, start, end) = (field(0), field(1), field(2), field(3));
@@ -125,7 +128,9 @@ impl Journal {
                     journal.file_ids.insert(start, file_id);
                 }
                 2 => {
-                    let inode = inodes.get(&file_id).context("a file that was never born")?;
+                    let inode = inodes
+                        .get(&file_id)
+                        .context("the journal deletes a file that it never created")?;
                     journal.file_ids.remove(inode);
                 }
                 3 => {
@@ -133,14 +138,14 @@ impl Journal {
                     journal.last_written = Some(file_id);
                 }
                 4 => drop(journal.dirty.remove(&file_id)),
-                _ => bail!("the journal has a record of kind {kind}"),
+                _ => bail!("the journal contains a record of unknown kind {kind}"),
             }
         }
         Ok(journal)
     }
 }
 
-/// Where the files are now, by number.
+/// Returns the current path of each file, by file id.
 fn current_paths(data_dir: &Path, journal: &Journal) -> Result<BTreeMap<u64, PathBuf>> {
     let mut paths = BTreeMap::new();
     let mut dirs = vec![data_dir.to_owned()];
@@ -159,7 +164,7 @@ fn current_paths(data_dir: &Path, journal: &Journal) -> Result<BTreeMap<u64, Pat
     Ok(paths)
 }
 
-/// A name in a directory.
+/// A directory entry, as tracked by the preloaded library.
 struct ShadowEntry {
     file_id: u64,
     is_dir: bool,
@@ -204,16 +209,18 @@ impl PowerCut<'_> {
         Ok(())
     }
 
-    /// The names as of the directory's last sync.
+    /// Returns a directory's entries as of its last sync.
     fn synced_entries(&self, dir_id: Option<u64>) -> Result<Vec<ShadowEntry>> {
         let file_name = match dir_id {
             None => "names".to_owned(),
             Some(file_id) => format!("names.{file_id}"),
         };
-        // A directory that was never synced has no names.
+        // A directory that was never synced has no entries.
         let text = fs::read_to_string(self.disk.shadow_dir.join(file_name)).unwrap_or_default();
         let name = |line: &str| {
-            let (file_id, name) = line.split_once(' ').context("a number and a name")?;
+            let (file_id, name) = line
+                .split_once(' ')
+                .context("expected a file id and a name in the shadow directory listing")?;
             let digits = file_id.trim_start_matches('d');
             let is_dir = digits.len() < file_id.len();
             Ok(ShadowEntry { file_id: digits.parse()?, is_dir, name: name.to_owned() })
@@ -221,26 +228,26 @@ impl PowerCut<'_> {
         text.lines().map(name).collect()
     }
 
-    /// The names as the process left them.
+    /// Returns a directory's entries as the process left them.
     fn current_entries(&self, dir: &Path) -> Result<Vec<ShadowEntry>> {
         let mut result = Vec::new();
-        // A directory that is not there any more has none.
+        // A deleted directory has no entries.
         let Ok(entries) = fs::read_dir(dir) else { return Ok(result) };
         for entry in entries {
             let entry = entry?;
             let metadata = entry.metadata()?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // What the library never met was not written to.
+            // A file that is not in the journal was never written to.
             let file_id = self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
             result.push(ShadowEntry { file_id, is_dir: metadata.is_dir(), name });
         }
         Ok(result)
     }
 
-    /// What is left of a file.
+    /// Writes the content of a file that survives the power cut to `target`.
     fn rebuild_file(&mut self, file_id: u64, target: &Path) -> Result<()> {
         let synced = self.disk.shadow_dir.join(file_id.to_string());
-        // Two names of one file would each need it; nothing here has two.
+        // Moving the shadow copy would break hard-linked files, but nodes create none.
         if synced.exists() {
             fs::rename(&synced, target)?;
         } else {
@@ -250,7 +257,8 @@ impl PowerCut<'_> {
         let size = current_file
             .as_ref()
             .map_or(Ok(0), |file| file.metadata().map(|metadata| metadata.len()))?;
-        // What was cut off is noted as well.
+        // The journal also covers ranges that were truncated away, so clip them to the current
+        // size.
         let mut dirty = self.journal.dirty.remove(&file_id).unwrap_or_default();
         dirty.iter_mut().for_each(|(_, end)| *end = size.min(*end));
         dirty.retain(|(start, end)| start < end);
@@ -271,7 +279,7 @@ impl PowerCut<'_> {
         Ok(())
     }
 
-    /// Which unsynced ranges reached the disk.
+    /// Chooses the unsynced byte ranges of a file that survive.
     fn surviving_ranges(&mut self, file_id: u64, dirty: &[(u64, u64)]) -> Vec<(u64, u64)> {
         match self.unsynced {
             UnsyncedWrites::Lost => Vec::new(),

@@ -1,8 +1,9 @@
-//! What is between nodes: a proxy in front of each, for UDP (QUIC) and TCP (tripwires).
+//! Proxies that impair the links between nodes, for UDP (QUIC) and TCP (tripwires).
 //!
-//! Who talks to node j talks to 127.20.9.j, and the proxy there to 127.20.0.j: from another socket for
-//! each who talks, so that answers find their way. What becomes of a datagram is decided by
-//! [`Impairment`] and a seed; a tripwire is only delayed, and ends when either end does.
+//! Peers reach node `j` at `127.20.9.j`, where a proxy forwards to `127.20.0.j`. The proxy uses a
+//! separate socket for each peer so that it can route replies. [`Impairment`] and a seed decide how
+//! each datagram is treated. Tripwire connections are forwarded unchanged, and close when either
+//! side closes.
 
 use std::{
     collections::HashMap,
@@ -27,24 +28,24 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{DatagramPlan, Impairment};
 use crate::cluster::{node_ip, proxy_ip};
 
-/// The largest datagram.
+/// The maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM_BYTES: usize = 65_535;
-/// How many datagrams may be on their way at a time; more are lost, as in a full queue.
+/// The maximum number of delayed datagrams. Further ones are dropped, as by a full queue.
 const MAX_IN_FLIGHT: usize = 4096;
-/// How long a datagram may wait for its turn where the rate is bounded; what would wait longer is
-/// lost.
+/// The maximum queuing delay on a bandwidth-limited link. Datagrams that would wait longer are
+/// dropped.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
-/// What happened on all links.
+/// Datagram counters, summed over all links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// Datagrams that came.
+    /// The number of datagrams that the proxies received.
     pub received: u64,
-    /// Datagrams that were lost, delayed, doubled or changed.
+    /// The number of datagrams that were dropped, delayed, duplicated or corrupted.
     pub impaired: u64,
 }
 
-/// The links of a cluster.
+/// The proxies in front of all nodes of a cluster.
 #[derive(Debug)]
 pub struct LinkProxies {
     state: Arc<Shared>,
@@ -61,10 +62,10 @@ struct Shared {
 }
 
 impl LinkProxies {
-    /// Sound links to nodes whose peers know them by these addresses.
+    /// Starts a proxy for each node on the given address. The links are initially unimpaired.
     ///
     /// # Errors
-    /// When an address is taken.
+    /// Returns an error if an address cannot be bound.
     pub async fn start(peers: Vec<(u16, SocketAddr)>) -> Result<Self> {
         let stop = CancellationToken::new();
         let state = Arc::new(Shared {
@@ -76,8 +77,9 @@ impl LinkProxies {
         });
         for (id, address) in peers {
             let node = SocketAddr::new(node_ip(id), address.port());
-            let udp = UdpSocket::bind(address).await.context("a proxy's UDP port")?;
-            let tcp = TcpListener::bind(address).await.context("a proxy's TCP port")?;
+            let udp = UdpSocket::bind(address).await.context("cannot bind the proxy's UDP port")?;
+            let tcp =
+                TcpListener::bind(address).await.context("cannot bind the proxy's TCP port")?;
             let proxy = UdpProxy { state: state.clone(), listener: Arc::new(udp), node, id };
             tokio::spawn(stop.clone().run_until_cancelled_owned(proxy.run()));
             tokio::spawn(stop.clone().run_until_cancelled_owned(proxy_tripwires(
@@ -90,13 +92,13 @@ impl LinkProxies {
         Ok(Self { state, _stop: stop.drop_guard() })
     }
 
-    /// From now on all links are so.
+    /// Sets the impairment of all links.
     pub fn set_impairment(&self, impairment: Impairment, seed: u64) {
         let mut guard = self.state.impairment.lock().unwrap_or_else(PoisonError::into_inner);
         *guard = (impairment, SmallRng::seed_from_u64(seed));
     }
 
-    /// What has happened so far.
+    /// Returns the datagram counters.
     pub fn stats(&self) -> LinkStats {
         LinkStats {
             received: self.state.received.load(Ordering::Relaxed),
@@ -106,7 +108,7 @@ impl LinkProxies {
 }
 
 impl Shared {
-    /// What becomes of a datagram, and whether that is anything.
+    /// Decides how to treat a datagram, applies the bandwidth limit and updates the counters.
     fn plan(&self, len: usize, next_send_at: &mut Instant) -> DatagramPlan {
         self.received.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
@@ -129,7 +131,7 @@ impl Shared {
         plan
     }
 
-    /// Sends a datagram, now or later.
+    /// Sends a datagram according to `plan`, either immediately or after a delay.
     async fn forward(
         &self,
         mut bytes: Vec<u8>,
@@ -142,7 +144,7 @@ impl Shared {
         }
         for delay in plan.delays {
             if delay.is_zero() {
-                // An error is that of an earlier datagram, to a node that is gone.
+                // Ignore errors. They are caused by an earlier datagram to a node that is down.
                 let _ = socket.send_to(&bytes, to).await;
                 continue;
             }
@@ -159,7 +161,7 @@ impl Shared {
     }
 }
 
-/// The way to one node.
+/// The UDP proxy in front of one node.
 struct UdpProxy {
     state: Arc<Shared>,
     listener: Arc<UdpSocket>,
@@ -173,7 +175,7 @@ impl UdpProxy {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         let mut next_send_at = Instant::now();
         loop {
-            // An error is that of an earlier answer, to a node that is gone.
+            // Ignore errors. They are caused by an earlier reply to a node that is down.
             let Ok((length, peer)) = self.listener.recv_from(&mut buffer).await else { continue };
             let session = match sessions.get(&peer) {
                 Some(session) => session.clone(),
@@ -188,8 +190,8 @@ impl UdpProxy {
         }
     }
 
-    /// A socket for who talks from `peer`, and the way back. There are as many as nodes have sockets:
-    /// one each, and a new one a restart at most.
+    /// Opens an upstream socket for `peer` and spawns a task that forwards replies. Sessions stay
+    /// few, because each node has one socket and at most one more per restart.
     async fn open_session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
         let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_ip(self.id), 0)).await?);
         let (socket, state, listener) =
@@ -208,13 +210,13 @@ impl UdpProxy {
     }
 }
 
-/// Tripwires to one node: what ends at one end ends at the other.
+/// Forwards tripwire connections to one node. If either side closes, the other is closed too.
 async fn proxy_tripwires(state: Arc<Shared>, listener: TcpListener, id: u16, node: SocketAddr) {
     loop {
         let Ok((mut inbound, _)) = listener.accept().await else { continue };
         let inbound = async move {
             if let Ok(mut outbound) = dial(id, node).await {
-                // Either end's end is what is passed on.
+                // Only the closing of the connection matters, so the result is ignored.
                 let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
         };
@@ -232,7 +234,7 @@ async fn dial(id: u16, node: SocketAddr) -> std::io::Result<TcpStream> {
 mod tests {
     use super::*;
 
-    /// Node 4 of no cluster, the links to it, and somebody who talks.
+    /// Returns a socket that plays node 4, its proxy, a peer's socket and the proxy's address.
     async fn setup() -> (UdpSocket, LinkProxies, UdpSocket, SocketAddr) {
         let node = UdpSocket::bind(SocketAddr::new(node_ip(4), 0)).await.unwrap();
         let port = node.local_addr().unwrap().port();

@@ -1,4 +1,4 @@
-//! Times taken down by many tasks, and what they are like.
+//! A latency histogram that many tasks can share.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -8,12 +8,13 @@ use std::{
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// The longest time a histogram tells apart, in microseconds: a minute. Longer ones count as it.
+/// The largest latency that the histogram tracks, in microseconds (60 s). Larger values are
+/// clamped.
 const MAX_LATENCY_MICROS: u64 = 60_000_000;
-/// Decimal digits a histogram keeps.
+/// The precision of the histogram, in significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Times, taken down by many tasks.
+/// A thread-safe histogram of latencies.
 #[derive(Debug)]
 pub struct LatencyHistogram(Mutex<Histogram<u64>>);
 
@@ -25,13 +26,13 @@ impl Default for LatencyHistogram {
 }
 
 impl LatencyHistogram {
-    /// Takes down one.
+    /// Records one latency sample.
     pub fn record(&self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
     }
 
-    /// What they are like.
+    /// Returns the count and percentiles of the recorded samples.
     pub fn summary(&self) -> LatencySummary {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
@@ -46,20 +47,20 @@ impl LatencyHistogram {
     }
 }
 
-/// A distribution of times.
+/// The percentiles of a latency distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct LatencySummary {
-    /// How many.
+    /// The number of samples.
     pub count: u64,
     /// The median, in milliseconds.
     pub p50_ms: f64,
-    /// 90 % are not longer.
+    /// The 90th percentile, in milliseconds.
     pub p90_ms: f64,
-    /// 99 % are not longer.
+    /// The 99th percentile, in milliseconds.
     pub p99_ms: f64,
-    /// 99.9 % are not longer.
+    /// The 99.9th percentile, in milliseconds.
     pub p999_ms: f64,
-    /// The longest.
+    /// The maximum, in milliseconds.
     pub max_ms: f64,
 }
 

@@ -1,26 +1,26 @@
-//! What was measured on.
+//! Describes the machine that a benchmark ran on.
 
 use std::fs;
 
 use serde::Serialize;
 
-/// The machine.
+/// The hardware and kernel of the benchmark machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HostInfo {
-    /// The processor's name.
+    /// The CPU model name.
     pub processor: String,
-    /// How many cores this process may use.
+    /// The number of cores that this process may use.
     pub cores: usize,
-    /// Memory.
+    /// Total memory, in bytes.
     pub memory_bytes: u64,
-    /// Kernel release.
+    /// The kernel release.
     pub kernel: String,
-    /// Load average of the last minute when asked.
+    /// The 1-minute load average at the time of detection.
     pub load_average: String,
 }
 
 impl HostInfo {
-    /// This one.
+    /// Reads the details of the current machine.
     pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {

@@ -1,4 +1,5 @@
-//! Who leads, and what changes in it: under load nobody is to be given up who lives.
+//! Detects leadership changes during a benchmark. Load alone must not cause a live node to be
+//! declared dead.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,23 +11,24 @@ use crate::{
     wire::ClientEndpoint,
 };
 
-/// Elections that nodes began after they had given a peer up.
+/// The metric that counts elections started after a peer was declared dead.
 const ELECTIONS_METRIC: &str = "heliograph_cluster_elections_total";
-/// How long a node may take to tell its metrics.
+/// The timeout of one `/metrics` request.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What changed in who leads.
+/// The leadership changes during an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LeadershipChanges {
-    /// Elections begun by nodes after they had given a peer up: false ones, where none had died.
+    /// The number of elections started after a peer was declared dead. They are spurious if no node
+    /// died.
     pub elections: u64,
-    /// By how much the groups' terms rose together, hand-overs too; unknown where the operators'
-    /// port is.
+    /// The total increase in the terms of all groups, including leadership transfers. `None` if the
+    /// admin address is unknown.
     pub terms: Option<u64>,
 }
 
 impl LeadershipChanges {
-    /// Both together.
+    /// Returns the sum of the changes in two intervals.
     pub(super) fn merge(self, other: Self) -> Self {
         Self {
             elections: self.elections + other.elections,
@@ -35,7 +37,7 @@ impl LeadershipChanges {
     }
 }
 
-/// Who leads now: the term of each group where that is known, and elections so far.
+/// The term of each group, if known, and the total number of elections at one point in time.
 #[derive(Debug)]
 pub(super) struct LeadershipSnapshot {
     terms: Option<BTreeMap<u32, u64>>,
@@ -43,9 +45,9 @@ pub(super) struct LeadershipSnapshot {
 }
 
 impl LeadershipSnapshot {
-    /// Of these nodes, which all run.
+    /// Captures a snapshot from the given nodes, which must all be running.
     pub(super) async fn capture(nodes: &[NodeInfo], endpoints: &[ClientEndpoint]) -> Result<Self> {
-        let terms = match nodes.first().context("a cluster has a node")?.admin {
+        let terms = match nodes.first().context("the cluster has no nodes")?.admin {
             Some(admin) => {
                 let leaders = StatusSummary::fetch(admin).await?.leaders;
                 Some(leaders.into_iter().map(|(group, _, term)| (group, term)).collect())
@@ -55,14 +57,14 @@ impl LeadershipSnapshot {
         let mut elections = 0;
         for endpoint in endpoints {
             let reply = endpoint.rest_client(None).get("/metrics", METRICS_TIMEOUT).await?;
-            let text = reply.body.as_str().context("metrics are text")?;
-            // Not there until there was one.
+            let text = reply.body.as_str().context("the /metrics response is not text")?;
+            // The metric is absent until the first election.
             elections += metric_sum(text, ELECTIONS_METRIC).unwrap_or(0.0) as u64;
         }
         Ok(Self { terms, elections })
     }
 
-    /// What has changed until `now`.
+    /// Returns the changes between this snapshot and the later snapshot `now`.
     pub(super) fn changes_until(&self, now: &Self) -> LeadershipChanges {
         let term_increase = |(group, term): (&u32, &u64), before: &BTreeMap<u32, u64>| {
             term.saturating_sub(before.get(group).copied().unwrap_or(*term))
@@ -88,7 +90,8 @@ mod tests {
             elections,
         };
         let before = snapshot(Some(&[(0, 1), (1, 4)]), 2);
-        // A group without a leader is not told; one that has one again counts from then on.
+        // A group without a leader is missing from a snapshot. Its term counts only once it has a
+        // leader again.
         let now = snapshot(Some(&[(0, 3), (1, 4), (2, 9)]), 5);
         let changes = before.changes_until(&now);
         assert_eq!(changes, LeadershipChanges { elections: 3, terms: Some(2) });

@@ -1,25 +1,23 @@
-//! Load: how much, how fast, how much memory.
+//! Load tests that measure throughput, latency and resource usage.
 //!
-//! What is measured:
+//! * [`benchmarks::closed_loop`] measures throughput with a fixed number of messages in flight.
+//! * [`benchmarks::open_loop`] measures latency at a fixed rate, without coordinated omission.
+//! * [`benchmarks::rate_sweep`] runs open loops at increasing rates and plots the latency.
+//! * [`benchmarks::idle_memory`] measures the memory used by idle connections.
+//! * [`benchmarks::idle_overhead`] measures the effect of idle connections on throughput.
+//! * [`benchmarks::idle_cpu`] measures the CPU usage of an idle cluster.
+//! * [`benchmarks::stored_messages`] measures the effect of a backlog on memory and throughput.
+//! * [`benchmarks::entities`] compares entities with messages in write rate, memory and startup
+//!   time.
+//! * [`benchmarks::mosaic_records`] measures Mosaic record submissions and queries.
+//! * [`benchmarks::calls`] compares the latency of live frames with a plain TCP forwarder.
+//! * [`benchmarks::file_transfer`] measures the speed and memory use of a large file transfer.
+//! * [`benchmarks::failover`] measures recovery time after a leader's node is killed.
+//! * [`benchmarks::cold_start`] measures the startup time of a node with a lot of data.
+//! * [`benchmarks::fsync`] and [`benchmarks::cpu_stalls`] measure the machine's own latency floor.
 //!
-//! * [`benchmarks::closed_loop`] keeps a number of messages in flight: throughput.
-//! * [`benchmarks::open_loop`] sends at a rate, whatever the answers: latency without coordinated omission.
-//! * [`benchmarks::rate_sweep`] does that at rising rates, with a picture.
-//! * [`benchmarks::idle_memory`] holds connections that do nothing: memory. [`benchmarks::idle_cpu`] does nothing at all.
-//! * [`benchmarks::stored_messages`] lets messages wait: memory, and whether others are slower for them. [`benchmarks::idle_overhead`] does
-//!   the same with idle connections.
-//! * [`benchmarks::entities`] changes and keeps what is no message: rates, memory, starts, each beside messages.
-//! * [`benchmarks::mosaic_records`] are Mosaic's: submissions beside messages, and queries among few and many.
-//! * [`benchmarks::calls`] are frames that nobody stores, beside a plain TCP forwarder.
-//! * [`mod@file`] sends and fetches a large file: speed beside `cp`, memory.
-//! * [`benchmarks::failover`] kills leaders' nodes under load.
-//! * [`benchmarks::cold_start`] starts a node that has much data.
-//! * [`benchmarks::fsync`] measures what one `fdatasync` takes here: the floor under all of it. [`benchmarks::cpu_stalls`] tells
-//!   for how long the machine itself stands still.
-//! * [`suite`] does all of that and holds it against the [`thresholds`].
-//!
-//! With what: [`target`] is the cluster, [`generator::fleet`] the registered devices whose recipients read and
-//! acknowledge, [`generator::idle_clients`] the idle ones, [`report`] what comes out as JSON.
+//! [`suite`] runs the main benchmarks and compares the results with the [`thresholds`]. [`target`]
+//! provides the cluster under test, [`generator`] the clients, and [`report`] the JSON output.
 
 pub mod benchmarks;
 pub mod generator;

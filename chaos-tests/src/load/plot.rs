@@ -1,29 +1,29 @@
-//! The picture of a sweep: latency against rate. SVG, pure.
+//! Renders an SVG plot of latency against rate for a rate sweep.
 
 use crate::svg::{self, Anchor};
 
-/// The picture's size.
+/// The size of the image, in pixels.
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 520.0;
-/// Around the plot, for titles and scales.
+/// The margins around the plot area, which hold the title and axis labels.
 const MARGIN_LEFT: f64 = 80.0;
 const MARGIN_RIGHT: f64 = 110.0;
 const MARGIN_TOP: f64 = 50.0;
 const MARGIN_BOTTOM: f64 = 60.0;
-/// The height of a name beside a curve.
+/// The height of a curve's label, in pixels.
 const LABEL_HEIGHT: f64 = 13.0;
-/// Marks on the axis of rates, about.
+/// The approximate number of ticks on the rate axis.
 const TARGET_TICKS: f64 = 8.0;
-/// The names and colours of the curves, the fastest first.
+/// The name, color and value function of each curve, from lowest to highest latency.
 const CURVES: [(&str, &str, LatencyFn); 3] = [
     ("p50", "#2c7a2c", |point| point.p50_ms),
     ("p99", "#1f4e9c", |point| point.p99_ms),
-    ("longest", "#d62728", |point| point.max_ms),
+    ("max", "#d62728", |point| point.max_ms),
 ];
 
 type LatencyFn = fn(&Point) -> f64;
 
-/// What was measured at one rate.
+/// The latencies measured at one rate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Point {
     pub(super) rate: f64,
@@ -32,7 +32,7 @@ pub(super) struct Point {
     pub(super) max_ms: f64,
 }
 
-/// From latencies to heights: whole powers of ten below and above all of them.
+/// A logarithmic latency axis whose bounds are powers of 10.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LogScale {
     min_exponent: i32,
@@ -52,7 +52,7 @@ impl LogScale {
         Self { min_exponent, max_exponent: (max.log10().ceil() as i32).max(min_exponent + 1) }
     }
 
-    /// 0 at the bottom, 1 at the top; what is outside is put on the edge.
+    /// Maps a value to the range from 0 (bottom) to 1 (top). Values outside the axis are clamped.
     fn normalize(self, value: f64) -> f64 {
         let decades = f64::from(self.max_exponent - self.min_exponent);
         let fraction =
@@ -61,7 +61,7 @@ impl LogScale {
     }
 }
 
-/// Round numbers from 0 to at least `most`: the step and how many.
+/// Returns a round step size and the number of steps needed to cover 0 to `max`.
 fn axis_ticks(max: f64) -> (f64, u32) {
     let rough = (max / TARGET_TICKS).max(1.0);
     let power = 10f64.powf(rough.log10().floor());
@@ -70,7 +70,7 @@ fn axis_ticks(max: f64) -> (f64, u32) {
     (step, (max / step).ceil().max(1.0) as u32)
 }
 
-/// Draws.
+/// Renders the plot as an SVG document.
 pub(super) fn render(title: &str, points: &[Point]) -> String {
     let latencies = points.iter().flat_map(|point| CURVES.map(|(_, _, value)| value(point)));
     let scale = LogScale::covering(latencies);
@@ -89,7 +89,7 @@ pub(super) fn render(title: &str, points: &[Point]) -> String {
         "milliseconds",
     );
     let x_label_position = (MARGIN_LEFT + width / 2.0, HEIGHT - 16.0);
-    svg::text(&mut svg, x_label_position, Anchor::Middle, "#333", "messages a second");
+    svg::text(&mut svg, x_label_position, Anchor::Middle, "#333", "messages per second");
     for power in scale.min_exponent..=scale.max_exponent {
         let latency = 10f64.powi(power);
         let grid_y = y(latency);
@@ -123,7 +123,7 @@ pub(super) fn render(title: &str, points: &[Point]) -> String {
             svg::dot(&mut svg, (x(*rate), y(*latency)), color, &title);
         }
         if let Some((rate, latency)) = curve.last() {
-            // Above the name of the faster curve, however close they are.
+            // Keep each label above that of the previous curve, even if the curves are close.
             label_y = (y(*latency) + 4.0).min(label_y - LABEL_HEIGHT);
             let label_position = (x(*rate) + 10.0, label_y);
             svg::text(
@@ -169,7 +169,7 @@ mod tests {
     fn plot_labels_axes_and_curves() {
         let point = |rate, p50_ms| Point { rate, p50_ms, p99_ms: 4.0, max_ms: 70.0 };
         let svg = render("a < b", &[point(500.0, 1.0), point(1_000.0, 2.0)]);
-        for part in ["a &lt; b", "messages a second", "milliseconds", "p99 4.0", "longest 70.0"] {
+        for part in ["a &lt; b", "messages per second", "milliseconds", "p99 4.0", "max 70.0"] {
             assert!(svg.contains(part), "{part}");
         }
         assert_eq!(svg.matches("<polyline").count(), 3);

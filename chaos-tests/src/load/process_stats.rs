@@ -1,18 +1,18 @@
-//! What nodes, and the load generator beside them, take from the machine.
+//! The resource usage of nodes and the load generator during a benchmark.
 
 use serde::Serialize;
 
-/// What a process used.
+/// The resource usage of one process during a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct ProcessStats {
-    /// The node's id; 0 is the load generator itself.
+    /// The node id, or 0 for the load generator.
     pub id: u16,
-    /// Processor time per elapsed time.
+    /// Average CPU usage, in cores.
     pub cores: f64,
-    /// Resident memory now.
+    /// Resident memory at the end of the measurement, in bytes.
     pub resident_bytes: u64,
-    /// Of that, heap and stacks.
+    /// Anonymous resident memory (heap and stacks), in bytes.
     pub anonymous_bytes: u64,
-    /// Bytes written to disks a second, in whole pages.
+    /// Bytes written to disk per second, counted in whole pages.
     pub written_bytes_per_second: f64,
 }

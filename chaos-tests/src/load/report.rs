@@ -1,4 +1,4 @@
-//! What a run under load tells, as JSON.
+//! The JSON report of a load run.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
@@ -15,68 +15,69 @@ use super::{
     target::WindowStats,
 };
 
-/// How a run sent.
+/// The way in which the load generator paces its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LoadModel {
-    /// The next message when one was accepted. A stall of the relay stalls the sender, so its
-    /// latencies are those of a client that waits, and no others.
+    /// Closed loop: the next message is sent when one is accepted. A stalled relay also stalls the
+    /// senders, so latencies are subject to coordinated omission.
     Closed,
-    /// At a rate, whatever the answers.
+    /// Open loop: messages are sent at a fixed rate, regardless of responses.
     Open,
 }
 
-/// One run under load.
+/// The results of one load run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct LoadReport {
-    /// How it was sent.
+    /// Whether the run was a closed or an open loop.
     pub mode: LoadModel,
-    /// By which of the relay's two ways.
+    /// The transport that the clients used.
     pub over: ClientTransport,
-    /// How many messages were kept in flight (closed) or sent a second (open).
+    /// The number of messages in flight (closed loop) or sent per second (open loop).
     pub load: u32,
-    /// By how many devices. Over WebSocket each has one connection; over REST one for each message
-    /// that it has in flight.
+    /// The number of sending devices. Each has one WebSocket connection, or one REST connection per
+    /// message in flight.
     pub senders: u32,
-    /// To how many mailboxes.
+    /// The number of recipient mailboxes.
     pub mailboxes: u32,
-    /// Content of a message, in bytes before Base64.
+    /// The message size in bytes, before Base64 encoding.
     pub content_bytes: usize,
-    /// How long was measured, after the warm-up.
+    /// The duration of the measurement in seconds, excluding the warm-up.
     pub seconds: f64,
-    /// Messages accepted in that time.
+    /// The number of messages accepted during the measurement.
     pub accepted: u64,
-    /// The same, a second.
+    /// Messages accepted per second.
     pub accepted_per_second: f64,
-    /// Messages delivered in that time, a second.
+    /// Messages delivered per second.
     pub delivered_per_second: f64,
-    /// Answers other than *accepted* of the whole run, by their code. A closed loop sends another
-    /// message instead, after a pause; an open one does not.
+    /// The number of rejections during the whole run, by error code. A closed loop sends another
+    /// message after a backoff, but an open loop does not.
     pub refused: BTreeMap<String, u64>,
-    /// Messages delivered more than once or with a number out of order: 0, or something is wrong.
+    /// The number of messages that were duplicated or delivered out of order. Anything but 0
+    /// indicates a bug.
     pub out_of_order: u64,
-    /// How long after the last sending the last accepted message was delivered and acknowledged
-    /// and every mailbox empty.
+    /// Seconds from the last send until all messages were delivered and acknowledged.
     pub drain_seconds: f64,
-    /// From sending to *accepted* (open: from the time at which it was to be sent).
+    /// The latency from send to acceptance. An open loop measures from the scheduled send time.
     pub accept: LatencySummary,
-    /// From sending to the recipient (open: from the time at which it was to be sent).
+    /// The end-to-end latency from send to delivery. An open loop measures from the scheduled send
+    /// time.
     pub deliver: LatencySummary,
-    /// Processor time per elapsed time of a node, on average.
+    /// Average CPU usage per node, in cores.
     pub cores_a_node: f64,
-    /// Processor time of all nodes for 100,000 accepted messages, in seconds.
+    /// Total CPU time of all nodes per 100,000 accepted messages, in seconds.
     pub nodes_cpu_seconds_per_100k: f64,
     /// Bytes that all nodes wrote to disks, per accepted message.
     pub written_bytes_per_message: f64,
-    /// Who led in the measured time.
+    /// Leadership changes during the measurement.
     pub leadership: LeadershipChanges,
-    /// The load generator.
+    /// The resource usage of the load generator.
     pub generator: ProcessStats,
-    /// The nodes.
+    /// The resource usage of each node.
     pub nodes: Vec<ProcessStats>,
 }
 
-/// What a run was to be.
+/// The parameters of a load run that appear in its report.
 pub(super) struct LoadProfile {
     pub(super) mode: LoadModel,
     pub(super) load: u32,
@@ -85,7 +86,7 @@ pub(super) struct LoadProfile {
 }
 
 impl LoadReport {
-    /// Of a run that is over.
+    /// Builds the report of a finished run.
     pub(super) fn new(
         profile: &LoadProfile,
         counters: &Counters,
@@ -124,7 +125,8 @@ impl LoadReport {
     }
 }
 
-/// The median, the upper one of an even number of values; not a number where there is none.
+/// Returns the median, or NaN if there are no values. For an even count, returns the upper of the
+/// two middle values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
@@ -145,7 +147,7 @@ mod tests {
         }
     }
 
-    /// The comparison, a crate outside the workspace, reads a report by its names.
+    /// The `comparison` crate, which is outside the workspace, depends on the report's JSON keys.
     #[test]
     fn report_json_matches_comparison_fixture() {
         let latency = LatencySummary {
@@ -187,7 +189,11 @@ mod tests {
         };
         let actual = serde_json::to_string_pretty(&report).unwrap();
         let expected = include_str!("../../comparison/fixtures/load_report.json");
-        assert_eq!(actual, expected.trim_end(), "the comparison reads the old names");
+        assert_eq!(
+            actual,
+            expected.trim_end(),
+            "the JSON should match the fixture that the comparison crate reads"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! All that the product is held to, in one run: each part by itself, so that one that fails takes
-//! no other with it.
+//! The benchmark suite, which checks all performance targets in one run. Its parts are independent,
+//! so a failure in one does not affect the others.
 
 use std::time::Duration;
 
@@ -24,82 +24,83 @@ use super::{
 };
 use crate::cluster::ClientProtocol;
 
-/// In flight where throughput is measured.
+/// The number of messages in flight in throughput benchmarks.
 const THROUGHPUT_IN_FLIGHT: u32 = 128;
-/// Messages a second where latency is.
+/// The send rate in latency benchmarks, in messages per second.
 const LATENCY_RATE: u32 = 500;
-/// Sending devices where more is in flight in one mailbox than a connection may have.
+/// The number of senders in the hot mailbox benchmark, which spreads its messages in flight over
+/// several connections.
 const HOT_MAILBOX_SENDERS: u32 = 16;
-/// Syncs in each measurement of the disk.
+/// The number of syncs in each disk latency measurement.
 const FSYNC_SAMPLES: u32 = 2_000;
-/// Longer than the longest pause between two Pings (45 s).
+/// The time for which idle connections are held. It exceeds the longest ping interval (45 s).
 const IDLE_HOLD_TIME: Duration = Duration::from_secs(60);
-/// For how long the machine is watched before the loads.
+/// The time for which scheduling stalls are measured before the load runs.
 const STALL_SAMPLE_TIME: Duration = Duration::from_secs(10);
-/// Shards of the idle clusters.
+/// The shard counts of the clusters in the idle CPU benchmark.
 const IDLE_SHARDS: [u16; 2] = [16, 64];
-/// Mailboxes of one message each.
+/// The number of mailboxes, with one message each, in the memory benchmark.
 const SINGLE_MESSAGE_MAILBOXES: u32 = 100_000;
-/// Mailboxes of the stored messages, and how many messages there are for comparison.
+/// The number of mailboxes that hold the backlog in the stored messages benchmark.
 const STORED_MAILBOXES: u32 = 10_000;
 const BASELINE_MESSAGES: u64 = 1_000;
 
-/// What to measure, and for how long.
+/// The parameters of the benchmark suite.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// The clusters; parts that need others say so.
+    /// The cluster to start for each benchmark. Some parts override individual fields.
     pub cluster: ClusterSpec,
-    /// Which parts.
+    /// The parts of the suite to run.
     pub parts: Vec<SuitePart>,
-    /// Runs of each load: the median counts.
+    /// The number of runs of each load. The median is reported.
     pub runs: u32,
-    /// Of each load.
+    /// The traffic settings of each load run.
     pub traffic: TrafficConfig,
-    /// How long bytes and processor time a message are measured: longer than the 30 s after which
-    /// what has changed goes from memory to the disk.
+    /// The duration of the run that measures disk writes and CPU time per message. It should exceed
+    /// the 30 s checkpoint interval.
     pub long_run_duration: Duration,
-    /// Idle connections.
+    /// The number of idle connections.
     pub connections: u32,
-    /// How long an idle cluster is measured.
+    /// The duration of the idle CPU measurement.
     pub idle_duration: Duration,
-    /// Kills.
+    /// The parameters of the failover benchmark.
     pub failover: failover::Params,
-    /// Cold starts.
+    /// The parameters of the cold start benchmark.
     pub cold_start: cold_start::Params,
-    /// Stored messages.
+    /// The number of messages in the large backlog.
     pub stored_messages: u64,
 }
 
-/// What came of a part.
+/// The results of one part of the suite.
 #[derive(Clone, Debug, Serialize)]
 pub struct PartReport {
-    /// Which.
+    /// The part that was run.
     pub part: SuitePart,
-    /// How long it took.
+    /// The duration of the part, in seconds.
     pub seconds: f64,
-    /// Why it failed.
+    /// The error, if the part failed.
     pub error: Option<String>,
-    /// All that was measured.
+    /// The full reports of the part's benchmarks.
     pub reports: Value,
 }
 
-/// What came of all.
+/// The results of the whole suite.
 #[derive(Clone, Debug, Serialize)]
 pub struct SuiteReport {
-    /// The machine.
+    /// The machine that the suite ran on.
     pub machine: HostInfo,
-    /// Shards of the clusters, where nothing else is said.
+    /// The number of shards in each cluster, unless a part overrides it.
     pub shards: u16,
-    /// The bars.
+    /// Each performance target with its measured value.
     pub bars: Vec<ThresholdResult>,
-    /// What lies behind them.
+    /// The detailed results of each part.
     pub parts: Vec<PartReport>,
 }
 
-/// What a part saw, in the order of its bars, and its reports.
+/// A part's measured values, in the order of its thresholds, and its full reports.
 type Measurements = (Vec<f64>, Value);
 
-/// Runs the parts.
+/// Runs the selected parts of the suite and returns the report.
 pub async fn run(params: &Params) -> SuiteReport {
     let host = HostInfo::detect();
     let (mut thresholds, mut parts) = (Vec::new(), Vec::new());
@@ -163,8 +164,8 @@ async fn run_load(params: &Params) -> Result<Measurements> {
     let mut disks = vec![fsync::run(FSYNC_SAMPLES).await?];
     let stalls = cpu_stalls::run(STALL_SAMPLE_TIME).await?;
     let (mut closed_runs, mut open_runs) = (vec![Vec::new(); loads.len()], Vec::new());
-    // Round by round, so that a disturbance of the machine does not hit one load alone; and each on
-    // a cluster of its own, which does not write down what the load before it left.
+    // Interleave the loads so that noise on the machine does not affect only one of them. Each run
+    // gets a new cluster, so that it does not pay for checkpointing the previous run's data.
     for round in 1..=params.runs {
         for (load, runs) in loads.iter().zip(&mut closed_runs) {
             let (in_flight, mailboxes) = (load.in_flight, load.traffic.mailboxes);
@@ -173,7 +174,7 @@ async fn run_load(params: &Params) -> Result<Measurements> {
                 closed_loop::run(&TargetCluster::start(&params.cluster).await?, *load).await?,
             );
         }
-        eprintln!("round {round}: {LATENCY_RATE} a second");
+        eprintln!("round {round}: {LATENCY_RATE} messages/s");
         let open_params = open_loop::Params { rate: LATENCY_RATE, traffic: params.traffic };
         open_runs.push(
             open_loop::run(&TargetCluster::start(&params.cluster).await?, open_params).await?,

@@ -1,4 +1,4 @@
-//! The cluster under load: one that runs, or one of our own.
+//! The cluster under load, which is either already running or started for the benchmark.
 
 use std::{path::Path, time::Duration};
 
@@ -19,47 +19,48 @@ use crate::{
     wire::ClientEndpoint,
 };
 
-/// How long leaderships may take to be where they are to be after a start.
+/// Maximum time for leadership to be balanced after a start.
 pub(super) const STABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a cluster is left alone before what it has taken in is looked at. Longer than a checkpoint waits
-/// (30 s), and than what is written of a GiB then takes.
+/// The time to let a cluster settle after loading data. It covers the 30 s checkpoint interval plus
+/// the time to write 1 GiB.
 pub(super) const SETTLE_DELAY: Duration = Duration::from_secs(60);
 
-/// A node at rest takes less of a core than this: some 2 % where 64 shards idle.
+/// The CPU usage in cores below which a node counts as idle. An idle node with 64 shards uses about
+/// 0.02.
 const MAX_IDLE_CORES: f64 = 0.06;
-/// For so long. The state database gives space back once a second.
+/// The time for which nodes must be idle. The state database reclaims space once a second.
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(8);
-/// Nobody waits longer for it.
+/// Maximum time to wait for nodes to become idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often a long run says how far it is.
+/// The interval between progress lines during a long run.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A fresh cluster, as it is to be.
+/// The specification of a cluster to start for a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSpec {
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: u16,
-    /// Shards.
+    /// The number of shards.
     pub shards: u16,
-    /// What they speak with clients.
+    /// The protocol that nodes use on their client port.
     pub client: ClientProtocol,
-    /// Whether they serve radios.
+    /// Whether nodes accept MQTT connections from radios.
     pub radios: bool,
-    /// How long a datagram takes from one to another, in milliseconds.
+    /// The one-way network delay between nodes, in milliseconds.
     pub link_delay_ms: u32,
 }
 
-/// How many threads of a node serve.
+/// The environment variable that sets a node's number of worker threads.
 const WORKER_THREADS_ENV: &str = "HELIOGRAPH_NODE__WORKER_THREADS";
 
 impl ClusterSpec {
-    /// What [`LocalCluster::start`] takes. Nodes share the machine's processors, as those of `heliograph dev`
-    /// do, but where the environment says otherwise.
+    /// Converts the specification to options for [`LocalCluster::start`]. The machine's cores are
+    /// divided among the nodes, as in `heliograph dev`, unless the environment sets a thread count.
     pub(super) fn to_options(&self, name: &'static str) -> ClusterOptions {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
-        // A few senders fill all mailboxes.
+        // Lift the per-sender and new-device quotas, because a few new senders fill all mailboxes.
         for share in ["SENDER", "NEWCOMERS"] {
             settings.push((format!("HELIOGRAPH_LIMITS__{share}_SHARE"), "100".to_owned()));
         }
@@ -89,16 +90,16 @@ impl ClusterSpec {
     }
 }
 
-/// Where the load goes.
+/// The cluster that a benchmark runs against.
 #[derive(Debug)]
 pub struct TargetCluster {
     nodes: Vec<NodeInfo>,
     endpoints: Vec<ClientEndpoint>,
-    /// Ours, so that it lives as long as the measurement.
+    /// The cluster, if the benchmark started it. Held so that it runs until the benchmark ends.
     _cluster: Option<LocalCluster>,
 }
 
-/// What everybody used when a measurement began.
+/// The resource usage of the load generator and all nodes at the start of a measurement.
 #[derive(Debug)]
 pub(super) struct UsageSnapshot {
     taken_at: Instant,
@@ -106,7 +107,7 @@ pub(super) struct UsageSnapshot {
     nodes: Vec<ProcessUsage>,
 }
 
-/// What everybody used in the measured time, and who led.
+/// The resource usage and leadership changes during the measurement window.
 #[derive(Debug)]
 pub(super) struct WindowStats {
     pub(super) generator: ProcessStats,
@@ -115,26 +116,27 @@ pub(super) struct WindowStats {
 }
 
 impl TargetCluster {
-    /// The cluster that `heliograph dev` runs on `directory`.
+    /// Attaches to the cluster that `heliograph dev` is running in `directory`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Returns an error if the directory has no valid `cluster.json`.
     pub fn attach(directory: &Path) -> Result<Self> {
         let path = directory.join("cluster.json");
-        let nodes = read_manifest(&path)?.context("no heliograph dev runs on that directory")?;
+        let nodes = read_manifest(&path)?
+            .context("cannot find cluster.json: is `heliograph dev` running in that directory?")?;
         let endpoints = nodes.iter().map(|node| ClientEndpoint::plain(node.http)).collect();
         Ok(Self { nodes, endpoints, _cluster: None })
     }
 
-    /// A fresh cluster whose leaders are where they are to be.
+    /// Starts a new cluster and waits until it is healthy and balanced.
     ///
     /// # Errors
-    /// When it does not start.
+    /// Returns an error if the cluster does not start or become healthy in time.
     pub async fn start(spec: &ClusterSpec) -> Result<Self> {
         Self::start_with_options(spec.to_options("load")).await
     }
 
-    /// The same, with these options.
+    /// Starts a new cluster with the given options and waits until it is healthy and balanced.
     pub(super) async fn start_with_options(options: ClusterOptions) -> Result<Self> {
         let mut cluster = LocalCluster::start(options).await?;
         cluster.wait_healthy(STABLE_TIMEOUT).await?;
@@ -145,24 +147,27 @@ impl TargetCluster {
         })
     }
 
-    /// Where the nodes serve clients.
+    /// Returns the client endpoint of each node.
     pub(super) fn endpoints(&self) -> &[ClientEndpoint] {
         &self.endpoints
     }
 
-    /// The directory in which the first node has its own.
+    /// Returns the parent of the first node's data directory.
     pub(super) fn base_dir(&self) -> Result<&Path> {
-        self.nodes.first().and_then(|node| node.data_dir.parent()).context("there is no node")
+        self.nodes
+            .first()
+            .and_then(|node| node.data_dir.parent())
+            .context("the cluster has no nodes")
     }
 
-    /// Where the nodes serve radios.
+    /// Returns the MQTT endpoint of each node.
     pub(super) fn mqtt_endpoints(&self) -> Result<Vec<ClientEndpoint>> {
         let endpoint = |node: &NodeInfo| node.mqtt.map(ClientEndpoint::plain);
         let endpoints: Option<_> = self.nodes.iter().map(endpoint).collect();
-        endpoints.context("the nodes serve no radios")
+        endpoints.context("the nodes have no MQTT listener for radios")
     }
 
-    /// Remembers what everybody has used so far.
+    /// Captures the current resource usage of the load generator and all nodes.
     pub(super) fn usage_snapshot(&self) -> Result<UsageSnapshot> {
         let nodes = self.nodes.iter().map(|node| process_usage(node.pid)).collect::<Result<_>>()?;
         Ok(UsageSnapshot {
@@ -172,7 +177,7 @@ impl TargetCluster {
         })
     }
 
-    /// What everybody uses now, and has used since `mark`.
+    /// Returns the resource usage since `baseline`, for the load generator and for each node.
     pub(super) fn stats_since(
         &self,
         baseline: &UsageSnapshot,
@@ -194,13 +199,14 @@ impl TargetCluster {
         Ok((generator, nodes))
     }
 
-    /// What every node uses now; what it has used is that of no time at all.
+    /// Returns the current memory usage of each node. The CPU and disk rates in the result are not
+    /// meaningful.
     pub(super) fn current_stats(&self) -> Result<Vec<ProcessStats>> {
         Ok(self.stats_since(&self.usage_snapshot()?)?.1)
     }
 
-    /// Waits until the nodes have done what was left to do, at most for [`IDLE_WAIT_TIMEOUT`], and answers how
-    /// long that took.
+    /// Waits until the nodes have finished their background work, for at most
+    /// [`IDLE_WAIT_TIMEOUT`]. Returns the time waited.
     pub(super) async fn wait_until_idle(&self) -> Result<Duration> {
         let started = Instant::now();
         while started.elapsed() < IDLE_WAIT_TIMEOUT {
@@ -213,12 +219,13 @@ impl TargetCluster {
         Ok(started.elapsed())
     }
 
-    /// Who leads now.
+    /// Captures the current terms and election count.
     pub(super) async fn leadership_snapshot(&self) -> Result<LeadershipSnapshot> {
         LeadershipSnapshot::capture(&self.nodes, &self.endpoints).await
     }
 
-    /// Waits for a run's measured time and answers what was used in it. Says on the way how far it is.
+    /// Waits for a run's measurement window to pass and returns the resource usage during it.
+    /// Prints progress periodically.
     pub(super) async fn measure_window(&self, counters: &Counters) -> Result<WindowStats> {
         sleep_until(counters.started + counters.measure_from).await;
         let before = self.leadership_snapshot().await?;

@@ -1,30 +1,32 @@
-//! The bars that the product is held to, on a machine of two cores with three nodes and the load
-//! generator together, each accepted message on disk on a majority.
+//! The performance targets that the benchmark suite checks.
+//!
+//! They apply to 3 nodes and the load generator sharing one 2-core machine, with every accepted
+//! message synced to disk on a majority.
 
 use serde::Serialize;
 
-/// A part of the suite; each has a cluster, or several, of its own.
+/// A part of the benchmark suite. Each part starts its own clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum SuitePart {
-    /// Throughput, latency, processor time, bytes written
+    /// Throughput, latency, CPU time and bytes written
     Load,
-    /// Memory: fresh, and with 100,000 mailboxes of one message
+    /// Memory of a new node, and with 100,000 mailboxes of one message each
     Memory,
-    /// Memory of idle connections, plain and TLS, and of radios'
+    /// Memory per idle connection: plaintext, TLS and MQTT
     Connections,
-    /// Processor time of an idle cluster with 16 and 64 shards
+    /// CPU usage of an idle cluster with 16 and 64 shards
     Idle,
-    /// `kill -9` of leaders' nodes
+    /// Failover time after a leader's node is killed with SIGKILL
     Kill,
-    /// Cold starts with much data
+    /// Cold start time with a large amount of stored data
     Cold,
-    /// Messages a second with 1,000,000 stored messages, and with 10,000 idle connections
+    /// Throughput with 1,000,000 stored messages and with 10,000 idle connections
     Flat,
 }
 
 impl SuitePart {
-    /// All of them, in the order in which they run.
+    /// All parts, in the order in which they run.
     pub const ALL: [Self; 7] = [
         Self::Load,
         Self::Memory,
@@ -36,18 +38,18 @@ impl SuitePart {
     ];
 }
 
-/// What a figure is held to.
+/// A performance target for one measured value.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Threshold {
-    /// It is to be so much or more.
+    /// The value must be greater than or equal to this limit.
     AtLeast(f64),
-    /// It is to be so much or less.
+    /// The value must be less than or equal to this limit.
     AtMost(f64),
 }
 
 impl Threshold {
-    /// Whether a figure is good enough; what is not a number never is.
+    /// Returns `true` if `measured` meets the target. NaN never does.
     fn is_met(self, measured: f64) -> bool {
         match self {
             Self::AtLeast(limit) => measured >= limit,
@@ -58,10 +60,11 @@ impl Threshold {
 
 use Threshold::{AtLeast, AtMost};
 
-/// A line of the table.
+/// A row of the threshold table: suite part, description, unit and target.
 type ThresholdRow = (SuitePart, &'static str, &'static str, Threshold);
 
-/// The table; within a part in the order in which the suite tells what it saw.
+/// All performance targets. Within a part, the rows follow the order in which the suite returns its
+/// measurements.
 const THRESHOLDS: [ThresholdRow; 24] = [
     (SuitePart::Load, "100 mailboxes, 256 B, 128 in flight", "messages/s", AtLeast(15_000.0)),
     (SuitePart::Load, "10,000 mailboxes, 256 B, 128 in flight", "messages/s", AtLeast(12_000.0)),
@@ -73,53 +76,83 @@ const THRESHOLDS: [ThresholdRow; 24] = [
         "messages/s",
         AtLeast(25_000.0),
     ),
-    (SuitePart::Load, "500 messages/s, 100 mailboxes, end to end p50", "ms", AtMost(1.2)),
-    (SuitePart::Load, "500 messages/s, 100 mailboxes, end to end p99", "ms", AtMost(5.0)),
-    (SuitePart::Load, "processor time of all nodes for 100,000 messages", "s", AtMost(9.0)),
+    (SuitePart::Load, "500 messages/s, 100 mailboxes, end-to-end latency p50", "ms", AtMost(1.2)),
+    (SuitePart::Load, "500 messages/s, 100 mailboxes, end-to-end latency p99", "ms", AtMost(5.0)),
+    (SuitePart::Load, "CPU time per 100,000 messages, all nodes", "s", AtMost(9.0)),
     (SuitePart::Load, "bytes written to disk per message, all nodes", "bytes", AtMost(2_000.0)),
     (SuitePart::Memory, "resident memory of a fresh node", "MiB", AtMost(40.0)),
-    (SuitePart::Memory, "resident memory, 100,000 mailboxes of one message", "MiB", AtMost(120.0)),
-    (SuitePart::Connections, "idle WebSocket connection, plain", "bytes", AtMost(4_000.0)),
-    (SuitePart::Connections, "idle WebSocket connection, TLS", "bytes", AtMost(12_000.0)),
-    (SuitePart::Connections, "idle MQTT connection against WebSocket, plain", "ratio", AtMost(1.0)),
-    (SuitePart::Idle, "idle cluster, 16 shards", "% of a core a node", AtMost(1.5)),
-    (SuitePart::Idle, "idle cluster, 64 shards", "% of a core a node", AtMost(4.0)),
-    (SuitePart::Kill, "kill -9 of a leader's node until accepting again, p50", "ms", AtMost(350.0)),
-    (SuitePart::Kill, "kill -9 of a leader's node until accepting again, max", "ms", AtMost(800.0)),
-    (SuitePart::Kill, "elections without a kill", "elections", AtMost(0.0)),
-    (SuitePart::Cold, "cold start after SIGTERM, nothing in the page cache", "s", AtMost(3.0)),
-    (SuitePart::Cold, "cold start after kill -9, nothing in the page cache", "s", AtMost(3.0)),
-    (SuitePart::Flat, "rate at 1,000,000 stored messages against 1,000", "ratio", AtLeast(0.8)),
-    (SuitePart::Flat, "rate at 10,000 idle connections against none", "ratio", AtLeast(0.95)),
-    (SuitePart::Flat, "elections under load without a kill", "elections", AtMost(0.0)),
+    (
+        SuitePart::Memory,
+        "resident memory, 100,000 mailboxes with one message each",
+        "MiB",
+        AtMost(120.0),
+    ),
+    (
+        SuitePart::Connections,
+        "memory per idle WebSocket connection, plaintext",
+        "bytes",
+        AtMost(4_000.0),
+    ),
+    (
+        SuitePart::Connections,
+        "memory per idle WebSocket connection, TLS",
+        "bytes",
+        AtMost(12_000.0),
+    ),
+    (
+        SuitePart::Connections,
+        "memory per idle connection, MQTT relative to WebSocket, plaintext",
+        "ratio",
+        AtMost(1.0),
+    ),
+    (SuitePart::Idle, "idle CPU usage, 16 shards", "% of a core per node", AtMost(1.5)),
+    (SuitePart::Idle, "idle CPU usage, 64 shards", "% of a core per node", AtMost(4.0)),
+    (SuitePart::Kill, "failover time after kill -9 of a leader's node, p50", "ms", AtMost(350.0)),
+    (SuitePart::Kill, "failover time after kill -9 of a leader's node, max", "ms", AtMost(800.0)),
+    (SuitePart::Kill, "spurious elections between kills", "elections", AtMost(0.0)),
+    (SuitePart::Cold, "cold start after SIGTERM, empty page cache", "s", AtMost(3.0)),
+    (SuitePart::Cold, "cold start after kill -9, empty page cache", "s", AtMost(3.0)),
+    (
+        SuitePart::Flat,
+        "throughput with 1,000,000 stored messages relative to 1,000",
+        "ratio",
+        AtLeast(0.8),
+    ),
+    (
+        SuitePart::Flat,
+        "throughput with 10,000 idle connections relative to none",
+        "ratio",
+        AtLeast(0.95),
+    ),
+    (SuitePart::Flat, "spurious elections under load", "elections", AtMost(0.0)),
 ];
 
-/// A bar, and how far it was reached.
+/// A performance target together with its measured value.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ThresholdResult {
-    /// Which part of the suite measures it.
+    /// The part of the suite that measures the value.
     pub part: SuitePart,
-    /// What is measured.
+    /// A description of the measurement.
     pub measure: &'static str,
-    /// In what.
+    /// The unit of the target and the measured value.
     pub unit: &'static str,
-    /// What it is held to.
+    /// The performance target.
     pub bar: Threshold,
-    /// What was seen; nothing where the part failed.
+    /// The measured value, or `None` if the part failed.
     pub seen: Option<f64>,
-    /// Whether that is good enough.
+    /// Whether the measured value meets the target.
     pub met: bool,
 }
 
-/// The bars of a part with what was seen, in the table's order; `None` where it failed.
+/// Compares a part's measurements with its targets, in table order. Pass `None` if the part failed.
 ///
 /// # Panics
-/// When there is not a figure for each: suite and table belong together.
+/// Panics if the number of measurements differs from the number of targets.
 pub(super) fn evaluate(part: SuitePart, measured: Option<&[f64]>) -> Vec<ThresholdResult> {
     let rows: Vec<&ThresholdRow> = THRESHOLDS.iter().filter(|row| row.0 == part).collect();
     assert!(
         measured.is_none_or(|measured| measured.len() == rows.len()),
-        "one figure for each bar"
+        "expected one measurement per threshold"
     );
     let threshold = |(i, (part, measure, unit, threshold)): (usize, &ThresholdRow)| {
         let measured = measured.map(|measured| measured[i]);

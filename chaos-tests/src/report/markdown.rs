@@ -1,15 +1,16 @@
-//! The report for people.
+//! Renders the human-readable report as Markdown.
 
 use std::fmt::Write as _;
 
 use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, time_series};
 use crate::checker::Validity;
 
-/// How many doubts and findings of a check are shown; the rest is in the verdict's file.
+/// The maximum number of anomalies, and of coverage gaps, listed per check. `verdict.json` has
+/// more.
 const MAX_LISTED_FINDINGS: usize = 5;
 
 impl RunReport<'_> {
-    /// The report, in Markdown.
+    /// Returns the report as Markdown.
     pub(super) fn to_markdown(&self) -> String {
         let mut out = String::new();
         // Writing to a string cannot fail.
@@ -25,38 +26,42 @@ impl RunReport<'_> {
         writeln!(out, "# {}: {}\n", metadata.profile, self.outcome)?;
         writeln!(out, "{}\n", metadata.about)?;
         let meaning = match self.outcome {
-            Validity::Valid => "Everything that was promised was kept.",
+            Validity::Valid => "All checks passed.",
             Validity::Unknown => {
-                "Nothing broken was seen, but too little was seen to say that nothing is. This is no pass."
+                "No anomalies were found, but the run produced too little evidence. This is not \
+                 a pass."
             }
-            Validity::Invalid => "A promise was broken.",
+            Validity::Invalid => "The cluster violated at least one guarantee.",
         };
         writeln!(out, "**{meaning}**\n")?;
         if let Some(reason) = &metadata.cut_short {
-            writeln!(out, "The run was cut short: {reason}\n")?;
+            writeln!(out, "The run was aborted: {reason}\n")?;
         }
         for rejection in &metadata.refused {
-            writeln!(out, "- A correct client was refused: `{rejection}`")?;
+            writeln!(out, "- A valid request was rejected: `{rejection}`")?;
         }
         writeln!(out, "| | |\n|---|---|")?;
         writeln!(out, "| build | `{}` |", metadata.build)?;
         writeln!(out, "| nodes | {} |", metadata.nodes)?;
         writeln!(out, "| seed | {} |", metadata.seed)?;
-        writeln!(out, "| length | {} s |", summary.seconds)?;
+        writeln!(out, "| duration | {} s |", summary.seconds)?;
         writeln!(out, "| messages sent | {} |", summary.sent)?;
         writeln!(out, "| accepted | {} |", summary.accepted)?;
         writeln!(out, "| delivered | {} |", summary.delivered)?;
-        writeln!(out, "| live frames heard | {} |", summary.live)?;
+        writeln!(out, "| live frames received | {} |", summary.live)?;
         writeln!(out, "| devices registered | {} |", summary.registered)?;
         let [p50, p99, max] = summary.waits_ms;
-        writeln!(out, "| senders waited | p50 {p50} ms, p99 {p99} ms, longest {max} ms |\n")?;
-        writeln!(out, "To do the same again:\n\n```sh\n{}\n```\n", metadata.command)?;
-        writeln!(out, "![What happened when]({TIMELINE_FILE})\n")?;
-        writeln!(out, "Every event is in `{HISTORY_FILE}`, the nodes' logs beside it.\n")
+        writeln!(out, "| accept latency | p50 {p50} ms, p99 {p99} ms, max {max} ms |\n")?;
+        writeln!(out, "To reproduce this run:\n\n```sh\n{}\n```\n", metadata.command)?;
+        writeln!(out, "![Timeline of throughput, latency and faults]({TIMELINE_FILE})\n")?;
+        writeln!(
+            out,
+            "The full history is in `{HISTORY_FILE}`. The node logs are in the same directory.\n"
+        )
     }
 
     fn write_checks(&self, out: &mut String) -> std::fmt::Result {
-        writeln!(out, "## Checks\n\n| check | verdict | looked at | broken |\n|---|---|---|---|")?;
+        writeln!(out, "## Checks\n\n| check | verdict | checked | anomalies |\n|---|---|---|---|")?;
         for check in &self.verdict.checks {
             let outcome = check.validity();
             writeln!(
@@ -78,12 +83,13 @@ impl RunReport<'_> {
     }
 
     fn write_recovery(&self, out: &mut String) -> std::fmt::Result {
-        writeln!(out, "## Pauses\n")?;
+        writeln!(out, "## Downtime\n")?;
         writeln!(
             out,
-            "How long nothing was accepted in the slowest mailbox, after each kind of fault and remedy.\n"
+            "The longest time for which any mailbox accepted no messages, after each kind of \
+             fault or recovery action.\n"
         )?;
-        writeln!(out, "| after | times | p50 | p99 | longest |\n|---|---|---|---|---|")?;
+        writeln!(out, "| after | count | p50 | p99 | max |\n|---|---|---|---|---|")?;
         for (kind, recovery) in &self.summary.recovery {
             writeln!(
                 out,
@@ -95,7 +101,7 @@ impl RunReport<'_> {
     }
 
     fn write_faults(&self, out: &mut String) -> std::fmt::Result {
-        writeln!(out, "## Faults\n\n| at | for | fault | outcome | hit | evidence |")?;
+        writeln!(out, "## Faults\n\n| start | duration | fault | outcome | targets | evidence |")?;
         writeln!(out, "|---|---|---|---|---|---|")?;
         for span in time_series::fault_spans(self.history) {
             writeln!(

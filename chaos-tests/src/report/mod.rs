@@ -1,4 +1,4 @@
-//! What a run leaves: a folder with the history, the verdict, a report for people and a picture.
+//! Writes a run's output directory: the history, the verdict, a Markdown report and a timeline.
 
 mod markdown;
 mod time_series;
@@ -15,58 +15,58 @@ use crate::{
     history::History,
 };
 
-/// The history, one event a line.
+/// The name of the history file, which has one event per line.
 pub const HISTORY_FILE: &str = "history.jsonl";
-/// The verdict, for programs.
+/// The name of the machine-readable verdict file.
 pub const VERDICT_FILE: &str = "verdict.json";
-/// The report, for people.
+/// The name of the human-readable report.
 pub const REPORT_FILE: &str = "report.md";
-/// The picture.
+/// The name of the timeline image.
 pub const TIMELINE_FILE: &str = "timeline.svg";
 
-/// What is known of a run beside its history.
+/// Details of a run that are not part of its history.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RunMetadata {
     /// The profile's name.
     pub profile: String,
-    /// What the profile is for.
+    /// The profile's description.
     pub about: String,
-    /// What decided it.
+    /// The random seed of the run.
     pub seed: u64,
-    /// For how long faults were inflicted.
+    /// The configured duration of fault injection, in minutes.
     pub minutes: f64,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u16,
-    /// The build under test.
+    /// The path of the binary under test.
     pub build: String,
-    /// What does the same again.
+    /// The command line that reproduces the run.
     pub command: String,
-    /// Why it ended before its time, if it did.
+    /// The reason why the run was aborted, if it was.
     pub cut_short: Option<String>,
-    /// Answers that a correct relay never gives to a correct client.
+    /// Rejections of valid requests, which a correct relay never returns.
     pub refused: Vec<String>,
 }
 
-/// A run, judged.
+/// The complete results of a checked run.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RunReport<'a> {
-    /// What all of it comes to.
+    /// The overall result of the run.
     pub outcome: Validity,
-    /// What is known of the run.
+    /// The run's profile, seed and other details.
     pub about: RunMetadata,
-    /// What was counted.
+    /// Operation counts and latency statistics.
     pub summary: RunSummary,
-    /// What each check says.
+    /// The result of each check.
     pub verdict: &'a Verdict,
     #[serde(skip)]
     history: &'a History,
 }
 
 impl<'a> RunReport<'a> {
-    /// Judges a run: as its checks do, but that one that was cut short, or in which a correct client
-    /// was refused, is never valid.
+    /// Builds the report. The outcome follows the verdict, except that a run is never valid if it
+    /// was aborted or a valid request was rejected.
     pub fn new(metadata: RunMetadata, history: &'a History, verdict: &'a Verdict) -> Self {
         let outcome = match verdict.validity() {
             Validity::Invalid => Validity::Invalid,
@@ -78,12 +78,12 @@ impl<'a> RunReport<'a> {
         Self { outcome, about: metadata, summary, verdict, history }
     }
 
-    /// Writes the folder.
+    /// Writes the history, verdict, report and timeline to `dir`.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    /// Returns an error if a file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<()> {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         self.history.save(&dir.join(HISTORY_FILE))?;
         fs::write(dir.join(VERDICT_FILE), serde_json::to_vec_pretty(self)?)?;
         fs::write(dir.join(REPORT_FILE), self.to_markdown())?;
@@ -109,7 +109,7 @@ mod tests {
     fn metadata(abort_reason: Option<&str>) -> RunMetadata {
         RunMetadata {
             profile: "smoke".to_owned(),
-            about: "A look.".to_owned(),
+            about: "A test profile.".to_owned(),
             seed: 7,
             minutes: 1.0,
             nodes: 3,
@@ -161,7 +161,10 @@ mod tests {
         let spans = time_series::fault_spans(&history);
         let [span] = &spans[..] else { panic!("{spans:?}") };
         assert_eq!((span.start.as_millis(), span.end.as_millis()), (1_000, 4_500));
-        assert_eq!((span.outcome, span.targets.as_str()), ("installed", "node 2 (5 of 17 led)"));
+        assert_eq!(
+            (span.outcome, span.targets.as_str()),
+            ("installed", "node 2 (led 5 of 17 groups)")
+        );
     }
 
     #[test]

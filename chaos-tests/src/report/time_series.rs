@@ -1,4 +1,4 @@
-//! What a history shows second by second, and in sum. Pure.
+//! Computes per-second statistics, totals and fault intervals from a history.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,87 +12,86 @@ use crate::{
     history::{Fault, History, MessageNumber, Operation, Phase},
 };
 
-/// The most seconds that are looked at one by one: a week.
+/// The maximum length of a time series in seconds (one week).
 const MAX_SECONDS: usize = 7 * 24 * 3600;
 
-/// One second of a run.
+/// The statistics of one second of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SecondStats {
-    /// Messages accepted in it.
+    /// The number of messages accepted in this second.
     pub accepted: u32,
-    /// Messages delivered in it.
+    /// The number of messages delivered in this second.
     pub delivered: u32,
-    /// Half of those accepted had waited no longer, in milliseconds.
+    /// The median latency of the accepted messages, in milliseconds.
     pub p50_ms: u32,
-    /// The one that had waited longest, in milliseconds.
+    /// The maximum latency of the accepted messages, in milliseconds.
     pub max_ms: u32,
 }
 
-/// A run, second by second.
+/// The per-second statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TimeSeries {
-    /// From its start on.
+    /// One entry per second since the start of the run.
     pub seconds: Vec<SecondStats>,
 }
 
-/// A fault from its beginning to its remedy.
+/// The interval from a fault's injection to its recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FaultSpan {
-    /// When it began.
+    /// The time at which the fault was injected.
     pub(super) start: Duration,
-    /// When its remedy was complete.
+    /// The time at which the recovery completed.
     pub(super) end: Duration,
-    /// What it is.
+    /// A description of the fault.
     pub(super) label: String,
-    /// What came of it: *installed*, *skipped*, *indeterminate*.
+    /// The outcome of the injection: *installed*, *skipped* or *indeterminate*.
     pub(super) outcome: &'static str,
-    /// Whom it hit: node, groups led.
+    /// The target nodes and the number of groups that each led.
     pub(super) targets: String,
-    /// What showed it, or why not.
+    /// The evidence that the fault was installed, or the reason why it was not.
     pub(super) evidence: String,
 }
 
-/// What is counted.
+/// The totals and latency statistics of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RunSummary {
-    /// Length of the run.
+    /// The duration of the run, in seconds.
     pub seconds: u64,
-    /// Messages sent.
+    /// The number of messages sent.
     pub sent: u64,
-    /// Of them accepted.
+    /// The number of messages accepted.
     pub accepted: u64,
-    /// Deliveries, repeated ones too.
+    /// The number of deliveries, including redeliveries.
     pub delivered: u64,
-    /// Messages that were acknowledged.
+    /// The number of messages for which an acknowledgement was sent.
     pub acknowledged: u64,
-    /// Frames of live streams that were heard.
+    /// The number of live stream frames received.
     pub live: u64,
-    /// Devices registered beside.
+    /// The number of devices registered by the background workload.
     pub registered: u64,
-    /// How long senders waited, in milliseconds: p50, p99, longest.
+    /// The accept latency in milliseconds, as `[p50, p99, max]`.
     pub waits_ms: [u64; 3],
-    /// Of each kind of fault: how often installed, and the pauses after it in milliseconds: p50, p99,
-    /// longest, in the slowest mailbox.
+    /// Downtime statistics of the worst affected mailbox, by kind of fault.
     pub recovery: BTreeMap<String, RecoveryStats>,
 }
 
-/// The pauses after faults of one kind.
+/// Statistics on the downtime after faults of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RecoveryStats {
-    /// How many.
+    /// The number of downtimes measured.
     pub count: usize,
-    /// Half of them were no longer.
+    /// The median downtime, in milliseconds.
     pub p50_ms: u64,
-    /// Of a hundred, ninety-nine were no longer.
+    /// The 99th percentile downtime, in milliseconds.
     pub p99_ms: u64,
-    /// The longest.
+    /// The longest downtime, in milliseconds.
     pub max_ms: u64,
 }
 
 impl TimeSeries {
-    /// Of a history.
+    /// Computes the time series of a history.
     pub fn from_history(history: &History) -> Self {
         let end = history.events.last().map_or(0, |event| event.at.as_secs() as usize + 1);
         let mut seconds = vec![SecondStats::default(); end.min(MAX_SECONDS)];
@@ -126,7 +125,7 @@ impl TimeSeries {
 }
 
 impl RunSummary {
-    /// Of a history and what was found in it.
+    /// Computes the summary of a history and its verdict.
     pub fn from_history(history: &History, verdict: &Verdict) -> Self {
         let count = |weight: &dyn Fn(&Operation, Phase) -> u64| {
             history.events.iter().map(|event| weight(&event.operation, event.phase)).sum::<u64>()
@@ -177,7 +176,7 @@ fn recovery_stats(mut pauses: Vec<u64>) -> RecoveryStats {
     RecoveryStats { count: pauses.len(), p50_ms: at(50), p99_ms: at(99), max_ms: at(100) }
 }
 
-/// All faults but remedies, each until the next remedy is complete.
+/// Returns the interval of each fault, which lasts until the next recovery action completes.
 pub(super) fn fault_spans(history: &History) -> Vec<FaultSpan> {
     let mut spans: Vec<FaultSpan> = Vec::new();
     let mut active: Vec<usize> = Vec::new();
@@ -188,7 +187,10 @@ pub(super) fn fault_spans(history: &History) -> Vec<FaultSpan> {
         match event.phase {
             Phase::Invoke if !fault.is_recovery() => {
                 let targets = targets.iter().map(|hit| {
-                    format!("node {} ({} of {} led)", hit.node, hit.leader_count, hit.replica_count)
+                    format!(
+                        "node {} (led {} of {} groups)",
+                        hit.node, hit.leader_count, hit.replica_count
+                    )
                 });
                 active.push(spans.len());
                 spans.push(FaultSpan {

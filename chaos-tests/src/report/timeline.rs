@@ -1,28 +1,28 @@
-//! The picture of a run: operations a second, how long they waited, faults as bands. SVG, pure.
+//! Renders a run's timeline as SVG: throughput and latency curves, with faults as colored bands.
 
 use std::fmt::Write as _;
 
 use super::time_series::{FaultSpan, TimeSeries};
 use crate::svg::{self, escape, polyline};
 
-/// The picture's size.
+/// The width of the image, in pixels.
 const WIDTH: f64 = 1200.0;
-/// Of each of the two curves.
+/// The height of each of the two plots, in pixels.
 const PLOT_HEIGHT: f64 = 220.0;
-/// Left of the curves, for their scales.
+/// The left margin, which holds the axis labels.
 const MARGIN_LEFT: f64 = 70.0;
-/// Above the first, between both, below the last.
+/// The vertical space above, between and below the plots.
 const GAP: f64 = 36.0;
-/// The height of a row of the list of faults.
+/// The height of one row in the fault legend.
 const ROW_HEIGHT: f64 = 14.0;
-/// The most points of a curve: seconds are put together beyond that.
+/// The maximum number of points per curve. Longer runs combine several seconds into one point.
 const MAX_POINTS: usize = 1200;
-/// The most faults in the list.
+/// The maximum number of faults in the legend.
 const MAX_LISTED_FAULTS: usize = 60;
-/// Colours of bands, in turn.
+/// The colors of the fault bands, used in rotation.
 const COLORS: [&str; 6] = ["#d62728", "#ff7f0e", "#9467bd", "#8c564b", "#e377c2", "#17a2b8"];
 
-/// Draws.
+/// Renders the timeline as an SVG document.
 pub(super) fn render(series: &TimeSeries, spans: &[FaultSpan]) -> String {
     let seconds = series.seconds.len().max(1) as f64;
     let listed = spans.len().min(MAX_LISTED_FAULTS);
@@ -56,19 +56,19 @@ pub(super) fn render(series: &TimeSeries, spans: &[FaultSpan]) -> String {
         chunks().map(|(at, c)| (at, mean(c.iter().map(|s| s.delivered).sum(), c.len()))).collect();
     let max_value = |points: &[(f64, f64)]| points.iter().map(|(_, y)| *y).fold(1.0, f64::max);
     let scale = max_value(&accepted).max(max_value(&delivered));
-    draw_axis(&mut svg, top[0], "messages a second", &format!("{scale:.0}"), "0");
+    draw_axis(&mut svg, top[0], "messages per second", &format!("{scale:.0}"), "0");
     polyline(&mut svg, &delivered, "#7fb3d5", |(at, y)| {
         (x(at), top[0] + PLOT_HEIGHT * (1.0 - y / scale))
     });
     polyline(&mut svg, &accepted, "#1f4e9c", |(at, y)| {
         (x(at), top[0] + PLOT_HEIGHT * (1.0 - y / scale))
     });
-    // Waits from a millisecond to a minute: on a scale of powers.
+    // Latency is plotted on a logarithmic scale from 1 ms to 60 s.
     let log = |ms: u32| (f64::from(ms.max(1)).log10() / 60_000f64.log10()).min(1.0);
     let worst = |f: fn(&super::time_series::SecondStats) -> u32| -> Vec<(f64, f64)> {
         chunks().map(|(at, c)| (at, log(c.iter().map(f).max().unwrap_or(0)))).collect()
     };
-    draw_axis(&mut svg, top[1], "until accepted: p50, longest (logarithmic)", "60 s", "1 ms");
+    draw_axis(&mut svg, top[1], "accept latency: p50 and max (log scale)", "60 s", "1 ms");
     polyline(&mut svg, &worst(|s| s.max_ms), "#e0a030", |(at, y)| {
         (x(at), top[1] + PLOT_HEIGHT * (1.0 - y))
     });
@@ -88,7 +88,7 @@ pub(super) fn render(series: &TimeSeries, spans: &[FaultSpan]) -> String {
     svg::finish(svg)
 }
 
-/// The faults in words.
+/// Draws the legend, which lists each fault with its time and outcome.
 fn draw_legend(svg: &mut String, spans: &[FaultSpan], legend_top: f64) {
     for (i, span) in spans.iter().take(MAX_LISTED_FAULTS).enumerate() {
         let y = legend_top + ROW_HEIGHT * (i as f64 + 1.0);

@@ -1,6 +1,8 @@
-//! The Helm chart through what an operator does with it, under traffic: a cluster forms, gets other settings, loses a
-//! container, grows to five nodes and shrinks to three, by the commands of `docs/operations.md`. Then it is lost,
-//! and another one is made of its backup.
+//! Tests common operations on the Helm chart under traffic, using the commands in
+//! `docs/operations.md`.
+//!
+//! The test installs a cluster, changes a setting, kills a container, and scales to 5 nodes and
+//! back to 3. It then deletes the cluster and restores it from a backup.
 
 use std::{
     fs,
@@ -27,32 +29,33 @@ use crate::{
     workload::{Workload, WorkloadConfig},
 };
 
-/// The first members, and those that join later.
+/// The ids of the initial members, and of the nodes that join later.
 const INITIAL_NODES: RangeInclusive<u16> = 1..=3;
 const ADDED_NODES: RangeInclusive<u16> = 4..=5;
-/// The host that clients know: each node's certificate names it.
+/// The host name that clients use. Every node's certificate includes it.
 const HOST: &str = "heliograph";
 /// The secrets that the chart mounts.
 const TLS_SECRET: &str = "heliograph-tls";
 const ADMIN_SECRET: &str = "heliograph-admin";
 const JOIN_SECRET: &str = "heliograph-join";
-/// Where nodes stand, in turn. `.ci/kubernetes` has hosts and a storage class for each, and one for all.
+/// The zones, assigned to nodes round-robin. `.ci/kubernetes` provides hosts and a storage class
+/// for each zone, and one storage class for any zone.
 const ZONES: [&str; 3] = ["west", "east", "north"];
 const ANY_ZONE_STORAGE_CLASS: &str = "anywhere";
-/// How long traffic flows between two steps, and how long it may take to do so again.
+/// The time for which traffic runs between steps, and the maximum time for it to resume.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// For how long no message may get through after a pod's end, of an unoptimised build on a busy machine.
+/// The downtime allowed after a pod stops. It is sized for a debug build on a busy machine.
 const MAX_DOWNTIME: Duration = Duration::from_secs(15);
 /// The number of status requests, one per second, after which the cluster must be healthy.
 const MAX_STATUS_ATTEMPTS: u32 = 60;
 
-/// Runs the chart's pods of a build, and judges what clients saw. The nodes' logs go to `folder`. With `kubeconfig`
-/// a real control plane decides which pods there are.
+/// Runs the Helm chart test with `binary` and checks the history. Copies the node logs to
+/// `run_dir`. If `kubeconfig` is given, its control plane manages the pods.
 ///
 /// # Errors
-/// When there is no `helm`, or this program has no mounts of its own. What breaks later ends the run, and what was seen is
-/// judged.
+/// Returns an error if `helm` is missing or this process has no private mount namespace. A later
+/// failure aborts the run, and the history so far is still checked.
 pub async fn run_helm_chart(
     binary: &Path,
     run_dir: &Path,
@@ -68,7 +71,7 @@ pub async fn run_helm_chart(
     let mut error = runner.run_steps(&recorder).await.err();
     let mut report = None;
     if let Some(workload) = runner.workload.take() {
-        runner.listener.on_step("waiting for the last messages");
+        runner.listener.on_step("waiting for the remaining messages to be delivered");
         match workload.finish().await {
             Ok(workload_report) => report = Some(workload_report),
             Err(finish_error) => error = error.or(Some(finish_error)),
@@ -89,7 +92,7 @@ pub async fn run_helm_chart(
     Ok(RunResult { history, verdict, report, abort_reason })
 }
 
-/// Who installs the chart: has the certificates and the values.
+/// The simulated operator's certificates and chart values.
 struct Operator<'a> {
     binary: &'a Path,
     tls_dir: PathBuf,
@@ -112,7 +115,7 @@ impl<'a> Operator<'a> {
             json!({ "name": format!("HELIOGRAPH_LIMITS__{key}"), "value": value })
         });
         let values = json!({
-            "clusterId": cluster_config["cluster"]["id"].as_str().context("the roster has no id")?,
+            "clusterId": cluster_config["cluster"]["id"].as_str().context("cluster.toml contains no cluster id")?,
             "nodes": INITIAL_NODES.end(),
             "admin": { "secretName": ADMIN_SECRET },
             "log": { "format": "text" },
@@ -122,12 +125,12 @@ impl<'a> Operator<'a> {
         Ok(Self { binary, tls_dir, values })
     }
 
-    /// What `helm` makes of the values as they are now.
+    /// Renders the chart with the current values.
     fn render_release(&self) -> Result<HelmRelease> {
         HelmRelease::render(&self.values)
     }
 
-    /// Puts the certificates of these nodes into the secret.
+    /// Stores the certificates of the given nodes in the TLS secret.
     fn install_certificates(&self, pods: &PodCluster, numbers: RangeInclusive<u16>) -> Result<()> {
         let nodes = numbers.flat_map(|number| {
             ["crt", "key"].into_iter().flat_map(move |kind| {
@@ -141,7 +144,7 @@ impl<'a> Operator<'a> {
     }
 }
 
-/// A node and the names that its certificates have.
+/// Formats a node's id and subject alternative names as an argument for `init-tls`.
 fn node_san_arg(number: u16) -> String {
     format!("{number}={},heliograph.relay.svc.cluster.local,{HOST}", PodCluster::hostname(number))
 }
@@ -150,14 +153,19 @@ fn zone(number: u16) -> &'static str {
     ZONES[usize::from(number - 1) % ZONES.len()]
 }
 
-/// Holds that something was refused, and for this reason.
+/// Checks that `outcome` is an error whose message contains `reason`.
 fn ensure_rejected(outcome: Result<()>, reason: &str) -> Result<()> {
-    let error = outcome.err().with_context(|| format!("not refused with `{reason}`"))?;
-    ensure!(format!("{error:#}").contains(reason), "not refused with `{reason}`, but: {error:#}");
+    let error = outcome.err().with_context(|| {
+        format!("expected a rejection containing `{reason}`, but the operation succeeded")
+    })?;
+    ensure!(
+        format!("{error:#}").contains(reason),
+        "expected a rejection containing `{reason}`, but got: {error:#}"
+    );
     Ok(())
 }
 
-/// A run that goes on.
+/// The state of a running Helm chart test.
 struct ChartRunner<'a, W> {
     pods: PodCluster,
     operator: Operator<'a>,
@@ -167,7 +175,7 @@ struct ChartRunner<'a, W> {
 
 impl<W: ProgressListener> ChartRunner<'_, W> {
     async fn run_steps(&mut self, recorder: &Recorder) -> Result<()> {
-        self.listener.on_step("three pods form a cluster");
+        self.listener.on_step("installing a cluster of 3 pods");
         let zones = ZONES.map(|zone| json!({ "name": zone, "storageClass": zone }));
         self.operator.values["zones"] = json!(zones);
         self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
@@ -184,39 +192,41 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         self.workload = Some(workload);
         self.run_traffic().await?;
 
-        self.listener.on_step("a setting changes: pod after pod");
+        self.listener.on_step("changing a setting with a rolling update");
         self.operator.values["operator"] = json!({ "name": "Harbour club" });
         self.upgrade().await?;
         self.run_traffic().await?;
 
-        self.listener.on_step("a container is killed");
+        self.listener.on_step("killing a container");
         self.pods.kill(2).await?;
         self.run_traffic().await?;
 
         if self.pods.has_control_plane() {
-            self.listener.on_step("a pod is evicted, and a second one is not");
+            self.listener.on_step("evicting a pod and checking that a second eviction is blocked");
             self.pods.evict(3)?;
             ensure_rejected(self.pods.evict(1), "disruption budget")?;
             self.pods.wait_for_rollout().await?;
             self.run_traffic().await?;
         }
 
-        self.listener.on_step("two nodes more");
+        self.listener.on_step("scaling up to 5 nodes");
         self.scale_up().await?;
         self.run_traffic().await?;
 
-        self.listener.on_step("each node is in its zone, and `helm test` sends through it");
+        self.listener.on_step("checking zone placement and running `helm test`");
         self.check_zones().await?;
         self.pods.helm_test().await?;
 
         if self.pods.has_control_plane() {
-            self.listener.on_step("upgrades that would end or move a node are refused");
+            self.listener
+                .on_step("checking that upgrades which would drop or move a node are rejected");
             self.ensure_upgrade_rejected("nodes", json!(INITIAL_NODES.end()), "cluster remove 5")
                 .await?;
-            self.ensure_upgrade_rejected("zones", json!(zones[1..]), "stays in the zone").await?;
+            self.ensure_upgrade_rejected("zones", json!(zones[1..]), "cannot change its zone")
+                .await?;
         }
 
-        self.listener.on_step("back to three nodes");
+        self.listener.on_step("scaling down to 3 nodes");
         for number in ADDED_NODES.rev() {
             let number = number.to_string();
             self.pods.exec_heliograph(1, &["cluster", "remove", &number, "--wait"]).await?;
@@ -244,7 +254,8 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
             ];
             let output = self.pods.exec_heliograph(1, &join).await?;
             let token = output.split_whitespace().find(|word| word.starts_with("hgj1_"));
-            let token = token.with_context(|| format!("no token in {output}"))?;
+            let token = token
+                .with_context(|| format!("cannot find a join token in the output: {output}"))?;
             self.pods.put_secret(JOIN_SECRET, &number.to_string(), token.as_bytes())?;
         }
         self.operator.install_certificates(&self.pods, ADDED_NODES)?;
@@ -252,9 +263,10 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         self.upgrade().await
     }
 
-    /// The cluster knows each node's zone, and a scheduler has put it there.
+    /// Checks that the cluster reports each node's zone, and that any real scheduler placed its pod
+    /// there.
     async fn check_zones(&mut self) -> Result<()> {
-        // The command fails until replicas have stopped moving to the new nodes.
+        // `cluster status` fails until replicas have finished moving to the new nodes.
         self.pods.exec_heliograph(1, &["cluster", "rebalance", "--wait"]).await?;
         let mut status = Err(anyhow::anyhow!("status was not requested"));
         for _ in 0..MAX_STATUS_ATTEMPTS {
@@ -270,7 +282,7 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
             let (node, expected) = (&status["nodes"][usize::from(number - 1)], zone(number));
             ensure!(
                 node["zone"] == expected,
-                "node {number} is not known to be in {expected}: {node}"
+                "the status does not list node {number} in zone {expected}: {node}"
             );
             if self.pods.has_control_plane() {
                 let actual = self.pods.zone(number)?;
@@ -280,14 +292,15 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         Ok(())
     }
 
-    /// What was sent before a backup arrives from a new cluster, whose certificates are made below `dir`.
+    /// Checks that messages sent before a backup are delivered by a cluster restored from it.
+    /// Creates the new certificates under `dir`.
     async fn restore(&mut self, dir: &Path) -> Result<()> {
-        self.listener.on_step("the cluster is lost, and another one is made of its backup");
+        self.listener.on_step("deleting the cluster and restoring it from a backup");
         let sent = self.pods.helm_test_send().await?;
         let (claim, backup_name, keys) = ("backups", "monday", "backup-keys");
         self.pods.back_up(claim, backup_name, keys).await?;
         self.pods.uninstall().await?;
-        // Without zones: its claims are the StatefulSet's own.
+        // The new cluster has no zones, so the StatefulSet creates its volume claims.
         self.operator = Operator::prepare(self.operator.binary, dir)?;
         self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
         self.operator.values["restore"] =
@@ -298,7 +311,7 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         self.pods.helm_test_receive(&sent).await
     }
 
-    /// An upgrade with this value has to be refused.
+    /// Checks that an upgrade which sets `key` to `value` is rejected with `reason`.
     async fn ensure_upgrade_rejected(
         &mut self,
         key: &str,
@@ -310,16 +323,16 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         ensure_rejected(self.pods.apply(HelmRelease::render(&values)?).await, reason)
     }
 
-    /// `helm upgrade`.
+    /// Applies the current values, like `helm upgrade`.
     async fn upgrade(&mut self) -> Result<()> {
         self.pods.apply(self.operator.render_release()?).await
     }
 
-    /// Lets traffic flow, and waits until it does.
+    /// Runs the workload briefly, then waits until another message is accepted.
     async fn run_traffic(&mut self) -> Result<()> {
-        self.listener.on_step("traffic flows");
+        self.listener.on_step("running traffic");
         sleep(QUIET_PERIOD).await;
-        let workload = self.workload.as_mut().context("somebody writes")?;
+        let workload = self.workload.as_mut().context("the workload has not been started")?;
         workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await?;
         self.listener.on_accepted(workload.accepted());
         Ok(())

@@ -1,10 +1,10 @@
-//! A run of the product: a profile, a seed, a verdict with a report.
+//! Runs a fault profile against a cluster and returns the verdict.
 //!
-//! * [`profile`]: what is done and expected, as TOML.
-//! * [`schedule`]: what is done to whom, decided by the seed. Pure.
-//! * [`observer`]: who says that it leads, again and again.
-//! * [`runner`]: puts cluster, traffic, faults and checks together.
-//! * [`run_helm_chart`]: the same for the pods of the Helm chart, with what operators do in place of faults.
+//! * [`profile`] defines the TOML format for faults, workload and limits.
+//! * `schedule` chooses the order and targets of faults from the seed.
+//! * `observer` records leadership, health, resource usage and logged errors.
+//! * `runner` combines the cluster, workload, nemesis and checkers.
+//! * [`run_helm_chart`] tests the Helm chart's pods, with operator actions instead of faults.
 
 mod helm;
 mod observer;

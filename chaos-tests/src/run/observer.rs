@@ -1,4 +1,4 @@
-//! Looks at nodes while they run, and at their logs afterwards.
+//! Records the status and resource usage of nodes during a run, and scans their logs afterward.
 
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
@@ -16,17 +16,18 @@ use crate::{
     history::{Operation, Phase, Recorder, SamplePoint},
 };
 
-/// The process number of whoever looks.
+/// The process number under which the observer's events are recorded.
 const OBSERVER_PROCESS: u32 = 0;
-/// Between two looks at a node: less than a cut-off leader's licence and the checker's grace.
+/// The interval between polls of a node. It is shorter than the leader lease plus the checker's
+/// grace period.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long nodes have to give back what they took under faults: what has changed goes from memory
-/// to the disk within 30 s, and the allocator gives memory back within 10 s more.
+/// Maximum time for nodes to release resources after the faults. A checkpoint follows within 30 s,
+/// and the allocator returns memory within another 10 s.
 const RESOURCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest line of a log that is kept.
+/// The length to which recorded log lines are truncated.
 const MAX_LINE_BYTES: usize = 500;
 
-/// Whoever looks at all nodes' admin ports.
+/// Polls the admin API of every node and records its leadership and health.
 #[derive(Debug)]
 pub(super) struct Observer {
     stop: CancellationToken,
@@ -34,7 +35,7 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    /// Begins; `started` is when the history began.
+    /// Starts polling. `started` is the start time of the history.
     pub(super) fn spawn(admins: &[SocketAddr], recorder: &Recorder, started: Instant) -> Self {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
@@ -48,7 +49,7 @@ impl Observer {
         Self { stop, tasks }
     }
 
-    /// Ends.
+    /// Stops polling and waits for the tasks to finish.
     pub(super) async fn stop(mut self) {
         self.stop.cancel();
         while self.tasks.join_next().await.is_some() {}
@@ -61,7 +62,7 @@ async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
     loop {
         tick.tick().await;
         let requested_at = started.elapsed();
-        // Who is dead or stopped says nothing.
+        // A dead or paused node does not respond, so there is nothing to record.
         let Ok(status) = StatusSummary::fetch(admin).await else { continue };
         let groups = status.led_groups();
         let leadership = Operation::Leadership { node: status.reported_by, requested_at, groups };
@@ -72,8 +73,8 @@ async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
     }
 }
 
-/// Takes down what each running node uses before the first fault. Answers how much each may use in
-/// the end, `memory_more` as in [`UsageLimits::from_baseline`].
+/// Records each running node's baseline resource usage, and returns the limits derived from it by
+/// [`UsageLimits::from_baseline`].
 pub(super) fn record_initial_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
@@ -87,8 +88,8 @@ pub(super) fn record_initial_resources(
     )
 }
 
-/// Takes down what each running node uses in the end: once all have given back what they took, or
-/// after [`RESOURCE_RELEASE_TIMEOUT`].
+/// Records each running node's final resource usage, once all are within `limits` or after
+/// [`RESOURCE_RELEASE_TIMEOUT`].
 pub(super) async fn record_final_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
@@ -107,7 +108,7 @@ pub(super) async fn record_final_resources(
     }
 }
 
-/// What each running node uses; who does not run uses nothing.
+/// Returns the resource usage of each running node.
 fn sample_resources(cluster: &mut LocalCluster) -> Vec<(u16, ResourceUsage)> {
     let mut nodes = Vec::new();
     for node in cluster.ids() {
@@ -130,7 +131,7 @@ fn record_resources(
     }
 }
 
-/// Takes down what each replica holds on its disk. The nodes are stopped for it.
+/// Stops the nodes and records the digest of each replica on their disks.
 pub(super) async fn record_replicas(cluster: &mut LocalCluster, recorder: &Recorder) -> Result<()> {
     for (node, replica) in cluster.read_replicas().await? {
         let replica = Operation::Replica {
@@ -146,7 +147,7 @@ pub(super) async fn record_replicas(cluster: &mut LocalCluster, recorder: &Recor
     Ok(())
 }
 
-/// Reads a node's log, and takes down what somebody must look at.
+/// Scans a node's log and records every error and panic.
 pub(super) fn scan_log(
     node: u16,
     path: &Path,
@@ -164,7 +165,8 @@ pub(super) fn scan_log(
             // Most faults can cost a node its quorum. The liveness check decides
             // whether the cluster was unavailable when it should not have been.
             let is_quorum_alarm = line.contains("kind=quorum-lost");
-            let expected = expected.or(is_quorum_alarm.then(|| "nodes were taken down".to_owned()));
+            let expected = expected.or(is_quorum_alarm
+                .then(|| "the injected faults can cause a loss of quorum".to_owned()));
             let line = line.chars().take(MAX_LINE_BYTES).collect();
             recorder.record(
                 OBSERVER_PROCESS,
@@ -177,9 +179,9 @@ pub(super) fn scan_log(
     Ok(())
 }
 
-/// Whether a line is one of level `error`, or of a panic.
+/// Returns `true` if a log line has level `ERROR` or reports a panic.
 fn is_error_or_panic(line: &str) -> bool {
-    // Time, level, module: as the nodes write text.
+    // In the text log format, the level is the second field, after the timestamp.
     let is_error = line.split_whitespace().nth(1) == Some("ERROR");
     is_error || line.starts_with("thread '") && line.contains("panicked at")
 }

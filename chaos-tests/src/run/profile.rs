@@ -1,4 +1,5 @@
-//! Profiles: what a run does and expects. TOML that an operator can copy and change.
+//! Fault profiles: TOML files that define a run's faults, workload and limits. Operators can copy
+//! and adapt them.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -12,13 +13,14 @@ use crate::{
     workload::WorkloadConfig,
 };
 
-/// How many replicas a group has.
+/// The number of replicas of each group.
 const REPLICATION_FACTOR: u16 = 3;
 
-/// How many pictures wait all the time, each in a shard of its own as a rule.
+/// The number of large messages that stay stored for the whole run, usually each in a different
+/// shard.
 const PARKED_BLOBS: u32 = 8;
 
-/// The profiles that come with the program.
+/// The name and TOML text of each built-in profile.
 pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
@@ -33,188 +35,188 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
     ("soak", include_str!("../../profiles/soak.toml")),
 ];
 
-/// What a run does and expects.
+/// The faults, workload and limits of a run.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Profile {
-    /// A word.
+    /// A short name for the profile.
     pub name: String,
-    /// What it is for.
+    /// A one-line description of the profile.
     pub about: String,
-    /// How many nodes: 3 or 5.
+    /// The number of nodes: 3 or 5.
     #[serde(default = "default_nodes")]
     pub nodes: u16,
-    /// In how many zones they stand, by turns.
+    /// The number of zones, to which nodes are assigned round-robin.
     #[serde(default)]
     pub zones: u16,
-    /// For how long faults are inflicted; each step is done once in any case.
+    /// The duration of fault injection, in minutes. Every step runs at least once.
     pub minutes: f64,
-    /// How long a fault lasts where its step does not say.
+    /// The default duration of a step's faults.
     #[serde(deserialize_with = "deserialize_duration")]
     pub hold: Duration,
-    /// How long traffic flows between two steps.
+    /// The fault-free time between two steps.
     #[serde(deserialize_with = "deserialize_duration")]
     pub quiet: Duration,
-    /// How long after a fault a pause is looked for.
+    /// The time after each fault during which downtime is measured.
     #[serde(deserialize_with = "deserialize_duration")]
     pub window: Duration,
-    /// The longest pause in any mailbox while a majority is there.
+    /// The longest downtime allowed for any mailbox while a quorum is available.
     #[serde(deserialize_with = "deserialize_duration")]
     pub pause_max: Duration,
-    /// How many MiB a node may use in the end beside twice what it used before the first fault: what
-    /// its caches, the ids of an hour and whatever else fills by and by take.
+    /// The memory in MiB that a node may use at the end in addition to twice its baseline. It
+    /// covers caches and the last hour's message ids.
     #[serde(default = "default_memory_slack_mib")]
     pub memory_more_mib: u32,
-    /// Whether disks can fail.
+    /// Whether disk faults can be injected.
     #[serde(default)]
     pub faulty_disks: bool,
-    /// Whether wall clocks can jump.
+    /// Whether clock faults can be injected.
     #[serde(default)]
     pub faulty_clocks: bool,
     /// Whether the links between nodes can be impaired.
     #[serde(default)]
     pub proxied_links: bool,
-    /// Rules that every disk follows from the start, as `preload/powercut.c` tells.
+    /// Fault rules that apply to every disk from the start, in the syntax of `preload/powercut.c`.
     #[serde(default)]
     pub disk_rules: String,
-    /// The traffic.
+    /// The client traffic during a run.
     pub workload: WorkloadProfile,
-    /// Configuration of the nodes, as variables of their environment.
+    /// Environment variables that configure the nodes.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
-    /// Errors that nodes may log, and why.
+    /// Log errors that the profile's faults are expected to cause.
     #[serde(default)]
     pub expected_errors: Vec<ExpectedError>,
-    /// What is done, in an order that the seed decides.
+    /// The steps to run. The seed determines their order.
     pub step: Vec<Step>,
 }
 
-/// The traffic of a run.
+/// The client traffic during a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct WorkloadProfile {
-    /// Mailboxes; of each manner of receiving a fourth.
+    /// The number of mailboxes, divided evenly among the 4 receive modes.
     pub mailboxes: u32,
-    /// Senders to each.
+    /// The number of senders per mailbox.
     pub senders: u32,
-    /// Between two messages of a sender.
+    /// The interval between a sender's messages.
     #[serde(deserialize_with = "deserialize_duration")]
     pub pace: Duration,
-    /// After how many messages a client moves to another node.
+    /// The number of messages after which a client switches to another node.
     pub moves_every: u32,
-    /// Live streams.
+    /// The number of live streams.
     pub streams: u32,
-    /// Devices registered a second.
+    /// The number of devices registered per second.
     pub registrations: u32,
 }
 
-/// An error that nodes may log.
+/// A log error that does not fail the run.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ExpectedError {
-    /// What the line has.
+    /// A substring that identifies the log line.
     pub contains: String,
-    /// Why it may be there.
+    /// The reason why the error is expected.
     pub because: String,
 }
 
-/// Faults that are there together, and then not any more.
+/// A set of faults that are active at the same time and then recovered.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Step {
-    /// One after the other, each on nodes that the ones before it left alone.
+    /// The faults, injected in order. Each targets nodes that earlier faults in the step did not.
     pub faults: Vec<FaultSpec>,
-    /// How long they last.
+    /// The duration of the faults. Defaults to the profile's `hold`.
     #[serde(default, deserialize_with = "deserialize_optional_duration")]
     pub hold: Option<Duration>,
-    /// How often each must have happened for the run to have shown anything; 0 where a machine may
-    /// not be able to.
+    /// The number of times that each fault must be installed for the run to pass. Use 0 for faults
+    /// that some machines cannot inject.
     #[serde(default = "default_times")]
     pub times: u32,
 }
 
-/// A fault whose nodes are not chosen yet.
+/// A fault in a profile, whose target nodes are chosen at run time.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(tag = "kind", deny_unknown_fields, rename_all = "kebab-case")]
 pub enum FaultSpec {
-    /// `kill -9`.
+    /// Kills nodes with SIGKILL.
     Kill {
-        /// Whom.
+        /// The nodes to target.
         target: NodeSelector,
     },
-    /// SIGTERM.
+    /// Gracefully stops a node with SIGTERM.
     Stop {
-        /// Whom; one node.
+        /// The node to target. Must select a single node.
         target: NodeSelector,
     },
-    /// SIGSTOP.
+    /// Pauses nodes with SIGSTOP.
     Pause {
-        /// Whom.
+        /// The nodes to target.
         target: NodeSelector,
     },
-    /// Stopped for a part of each tenth of a second.
+    /// Slows nodes down by pausing them for part of every 100 ms.
     #[serde(rename_all = "kebab-case")]
     Slow {
-        /// Whom.
+        /// The nodes to target.
         target: NodeSelector,
-        /// For how much of it.
+        /// The percentage of time for which the nodes are paused.
         stopped_percent: u8,
     },
-    /// Packets are dropped.
+    /// Partitions the network.
     Partition {
-        /// Between whom.
+        /// The shape of a network partition.
         shape: PartitionShape,
     },
-    /// Links are impaired.
+    /// Impairs the links between nodes.
     Links {
-        /// How.
+        /// The impairment to apply to every link.
         links: Impairment,
     },
-    /// Wall clocks are wrong.
+    /// Offsets the wall clocks of nodes.
     Clock {
-        /// Whose.
+        /// The nodes to target.
         target: NodeSelector,
-        /// By how much.
+        /// The clock offset, in seconds.
         seconds: i64,
     },
-    /// Wall clocks jump there and back.
+    /// Makes wall clocks alternate between the correct time and an offset.
     Strobe {
-        /// Whose.
+        /// The nodes to target.
         target: NodeSelector,
-        /// How far.
+        /// The clock offset, in seconds.
         seconds: i64,
     },
-    /// Loss of power.
+    /// Cuts the power of nodes.
     #[serde(rename_all = "kebab-case")]
     PowerCut {
-        /// Whose.
+        /// The nodes to target.
         target: NodeSelector,
-        /// What is left of what was not synced; any when not given.
+        /// The treatment of unsynced writes. Chosen at random if omitted.
         unsynced: Option<UnsyncedWrites>,
     },
-    /// Disks fail.
+    /// Makes the disks of nodes fail.
     Disk {
-        /// Whose.
+        /// The nodes to target.
         target: NodeSelector,
-        /// How.
+        /// The fault rules, in the syntax of `preload/powercut.c`.
         rules: String,
     },
-    /// A file of a node is damaged while it is down.
+    /// Kills a node and corrupts one of its files.
     Damage {
-        /// Whose; one node.
+        /// The node to target. Must select a single node.
         target: NodeSelector,
-        /// How.
+        /// The kind of corruption.
         how: CorruptionKind,
     },
-    /// The blob files of running nodes are deleted, on one node after the other.
+    /// Deletes the blob files of running nodes, one node at a time.
     LoseBlobs {
-        /// The nodes.
+        /// The nodes to target.
         target: NodeSelector,
     },
-    /// A node's disk is lost, and it is replaced.
+    /// Deletes all data of a node, which is then replaced.
     #[serde(rename_all = "kebab-case")]
     LoseDisk {
-        /// Whose; one node.
+        /// The node to target. Must select a single node.
         target: NodeSelector,
     },
     /// A node's data directory is restored from a copy that is a few seconds old.
@@ -222,109 +224,113 @@ pub enum FaultSpec {
         /// The node to roll back.
         target: NodeSelector,
     },
-    /// A node joins; it leaves again when the step ends.
+    /// Adds a node, which leaves again when the step ends.
     Join {},
-    /// A member leaves; it joins again when the step ends.
+    /// Removes a node, which joins again when the step ends.
     Leave {
-        /// Who; one node.
+        /// The node to target. Must select a single node.
         target: NodeSelector,
     },
-    /// More traffic than the cluster takes.
+    /// Sends more traffic than the cluster can handle.
     Overload {
-        /// How many senders.
+        /// The number of additional senders.
         senders: u32,
     },
-    /// Many clients connect at once.
+    /// Connects many clients at the same time.
     Storm {
-        /// How many.
+        /// The number of clients.
         clients: u32,
     },
-    /// Every node is brought to the other build, one after the other.
+    /// Performs a rolling upgrade or downgrade of all nodes.
     Upgrade {
-        /// To which.
+        /// The build to switch to.
         build: crate::faults::Build,
     },
-    /// Nodes are drained and restarted, one after the other.
+    /// Drains and restarts nodes, one at a time.
     Drain {
-        /// Which.
+        /// The nodes to target.
         target: NodeSelector,
     },
-    /// The certificates of all nodes become due, and the cluster renews them.
+    /// Makes all node certificates due for renewal and waits for the cluster to renew them.
     Renew {},
-    /// The cluster is backed up, lost a while later, and made anew of the backup.
+    /// Backs up the cluster, destroys it a little later and restores it from the backup.
     Restore {},
 }
 
-/// Whom a fault hits.
+/// Selects the nodes that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeSelector {
-    /// Any one node.
+    /// One random node.
     One,
-    /// Who leads the registry (and a part of the shards).
+    /// The leader of the metadata group, which also leads some shards.
     Leader,
-    /// One who does not lead the registry.
+    /// One node that does not lead the metadata group.
     Follower,
-    /// As many as a majority can spare.
+    /// The largest set of nodes whose loss still leaves a majority.
     Minority,
-    /// Everybody at once.
+    /// All nodes.
     All,
-    /// The node that has joined in this step.
+    /// The node that joined earlier in this step.
     Newcomer,
 }
 
-/// Between whom packets are dropped.
+/// The shape of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PartitionShape {
-    /// One node from all others.
+    /// Isolates one random node.
     Single,
-    /// Who leads the registry from all others.
+    /// Isolates the leader of the metadata group.
     Leader,
-    /// A minority from the majority.
+    /// Separates a minority from the majority.
     Halves,
-    /// Two halves that only one node reaches both of.
+    /// Splits the cluster in two, except for one node that reaches both sides.
     Bridge,
-    /// Each node reaches only its neighbours.
+    /// Lets each node reach only its neighbors in a ring.
     Ring,
-    /// From one node nothing reaches the others; it hears them.
+    /// Drops one node's outgoing packets to its peers, but not its incoming ones.
     OneWay,
-    /// Clients do not reach one node; its peers do.
+    /// Cuts one node off from clients, but not from its peers.
     Clients,
-    /// One node after the other is cut off, and they come back in another order.
+    /// Isolates nodes one at a time, then reconnects them in random order.
     Swizzle,
 }
 
 impl Profile {
-    /// The built-in profile of this name, or that of a file.
+    /// Loads the built-in profile called `name`, or otherwise the TOML file at that path.
     ///
     /// # Errors
-    /// When there is none, or it is not as agreed.
+    /// Returns an error if the profile does not exist or is invalid.
     pub fn load(name: &str) -> Result<Self> {
         let built_in = BUILT_IN_PROFILES.iter().find(|(built_in, _)| *built_in == name);
         let profile: Self = match built_in {
-            Some((_, text)) => toml::from_str(text).context("a built-in profile")?,
+            Some((_, text)) => toml::from_str(text).context("cannot parse the built-in profile")?,
             None => {
                 let text = std::fs::read_to_string(Path::new(name)).with_context(|| {
                     let names = BUILT_IN_PROFILES.map(|(name, _)| name).join(", ");
-                    format!("{name} is neither a file nor one of {names}")
+                    format!("{name} is neither a readable file nor a built-in profile ({names})")
                 })?;
-                toml::from_str(&text).with_context(|| format!("{name} is not as agreed"))?
+                toml::from_str(&text).with_context(|| format!("cannot parse profile {name}"))?
             }
         };
         profile.validate()?;
         Ok(profile)
     }
 
-    /// Checks what types cannot.
+    /// Checks value ranges and that the profile enables everything its faults need.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Returns an error that describes the first problem found.
     pub fn validate(&self) -> Result<()> {
-        ensure!(matches!(self.nodes, 3 | 5), "nodes is {}; 3 or 5 are tested", self.nodes);
-        ensure!(!self.step.is_empty(), "a profile without a step tests nothing");
+        ensure!(matches!(self.nodes, 3 | 5), "nodes must be 3 or 5, but is {}", self.nodes);
+        ensure!(!self.step.is_empty(), "a profile must have at least one step");
         let minutes = 0.1..=7.0 * 24.0 * 60.0;
-        ensure!(minutes.contains(&self.minutes), "minutes is {}, beyond a week", self.minutes);
+        ensure!(
+            minutes.contains(&self.minutes),
+            "minutes must be between 0.1 and 10080 (one week), but is {}",
+            self.minutes
+        );
         for spec in self.step.iter().flat_map(|step| &step.faults) {
             let needs_disk = matches!(spec, FaultSpec::PowerCut { .. } | FaultSpec::Disk { .. });
             ensure!(self.faulty_disks || !needs_disk, "{spec:?} needs faulty-disks = true");
@@ -337,11 +343,17 @@ impl Profile {
             let mut members = self.nodes;
             for spec in &step.faults {
                 match spec {
-                    FaultSpec::Join {} if members > self.nodes => bail!("one node joins at a time"),
+                    FaultSpec::Join {} if members > self.nodes => {
+                        bail!("only one extra node can join at a time")
+                    }
                     FaultSpec::Join {} => members += 1,
-                    // With fewer nodes than replicas nothing can move.
+                    // With fewer nodes than replicas, the leaving node's replicas would have
+                    // nowhere to go.
                     FaultSpec::Leave { .. } if members <= REPLICATION_FACTOR => {
-                        bail!("of {members} nodes none can leave: let one join before")
+                        bail!(
+                            "no node can leave a cluster of {members}: add a join before the \
+                             leave"
+                        )
                     }
                     FaultSpec::Leave { .. } => members -= 1,
                     _ => {}
@@ -351,7 +363,7 @@ impl Profile {
         Ok(())
     }
 
-    /// What its runs are judged by.
+    /// Returns the limits and fault coverage that runs of this profile are checked against.
     pub fn expectation(&self) -> Expectation {
         let mut required_faults: BTreeMap<&'static str, u32> = BTreeMap::new();
         for step in &self.step {
@@ -372,7 +384,7 @@ impl Profile {
         }
     }
 
-    /// Its traffic.
+    /// Returns the workload configuration.
     pub fn workload_config(&self) -> WorkloadConfig {
         let WorkloadProfile {
             mailboxes,
@@ -394,7 +406,7 @@ impl Profile {
         }
     }
 
-    /// Whether files are damaged.
+    /// Returns `true` if any step corrupts files.
     pub fn corrupts_files(&self) -> bool {
         self.step
             .iter()
@@ -402,7 +414,7 @@ impl Profile {
             .any(|spec| matches!(spec, FaultSpec::Damage { .. }))
     }
 
-    /// Whether nodes join.
+    /// Returns `true` if any step adds a node.
     pub fn has_joins(&self) -> bool {
         self.step
             .iter()
@@ -410,14 +422,14 @@ impl Profile {
             .any(|spec| matches!(spec, FaultSpec::Join {}))
     }
 
-    /// How its nodes reach each other.
+    /// Returns whether nodes connect to each other directly or through proxies.
     pub fn wiring(&self) -> PeerNetwork {
         if self.proxied_links { PeerNetwork::Proxied } else { PeerNetwork::Direct }
     }
 }
 
 impl FaultSpec {
-    /// The kind of the fault that it becomes.
+    /// Returns the name of the kind of fault that this specification produces.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",
@@ -447,7 +459,7 @@ impl FaultSpec {
 }
 
 fn default_memory_slack_mib() -> u32 {
-    u32::try_from(DEFAULT_MEMORY_SLACK >> 20).expect("some megabytes")
+    u32::try_from(DEFAULT_MEMORY_SLACK >> 20).expect("the default slack in MiB fits in a u32")
 }
 
 fn default_nodes() -> u16 {
@@ -465,7 +477,11 @@ fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Du
         None => (text.strip_suffix('s').unwrap_or(""), 1.0),
     };
     let seconds = number.parse::<f64>().ok().filter(|number| (0.0..1e6).contains(number));
-    let invalid = || serde::de::Error::custom(format!("{text:?} is no duration like \"5s\""));
+    let invalid = || {
+        serde::de::Error::custom(format!(
+            "invalid duration {text:?}: expected a value such as \"5s\" or \"125ms\""
+        ))
+    };
     seconds.map(|number| Duration::from_secs_f64(number * unit)).ok_or_else(invalid)
 }
 
@@ -514,8 +530,8 @@ mod tests {
         let leave_spec = "kind = \"leave\", target = \"one\"";
         let text =
             load_error(&|text| text.replace("kind = \"kill\", target = \"leader\"", leave_spec));
-        assert!(text.contains("let one join before"), "{text}");
+        assert!(text.contains("add a join before the leave"), "{text}");
         let text = load_error(&|text| text.replace("hold = \"", "hold = \"x"));
-        assert!(text.contains("is no duration"), "{text}");
+        assert!(text.contains("invalid duration"), "{text}");
     }
 }

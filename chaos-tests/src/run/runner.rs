@@ -1,4 +1,4 @@
-//! Puts cluster, traffic, faults and checks together.
+//! Runs a profile: starts the cluster and workload, injects faults and checks the history.
 
 use std::{
     path::{Path, PathBuf},
@@ -23,75 +23,76 @@ use crate::{
     workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload, WorkloadReport},
 };
 
-/// How much longer than asked a run may take to do each of its steps once.
+/// The factor by which a run may exceed its configured duration in order to run every step once.
 const MAX_OVERRUN_FACTOR: u32 = 4;
-/// How long nothing may arrive in the end before what is missing counts as lost.
+/// The time without new deliveries after which undelivered messages count as lost.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
-/// The same, when a broken promise was seen already and nothing more is wanted.
+/// The drain timeout in fail-fast mode, once a violation is certain.
 const FAIL_FAST_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long nodes may take to get ready when a broken promise is all that is wanted: those that have lost too much never do.
+/// The readiness timeout in fail-fast mode, in which a node that lost too much data may never
+/// become ready.
 const FAIL_FAST_READY_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long traffic may take to flow again after a step.
+/// Maximum time for the cluster to accept messages again after a step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks.
+/// The interval between progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long replicas that were found damaged may take to be made anew.
+/// Maximum time for corrupt replicas to be re-seeded.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long traffic flows before resources are read for the first time.
+/// The time for which traffic runs before the baseline resource usage is sampled.
 const WARM_UP: Duration = Duration::from_secs(3);
 
-/// What is to be run.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct RunConfig {
-    /// The profile, with what was changed on the command line.
+    /// The profile, including command-line overrides.
     pub profile: Profile,
-    /// Decides order, nodes, and what chance decides.
+    /// The seed for the order of steps, the choice of nodes and other random decisions.
     pub seed: u64,
     /// The build under test.
     pub binary: PathBuf,
-    /// The other build of an upgrade.
+    /// The second binary of an upgrade test.
     pub upgrade_binary: Option<PathBuf>,
-    /// More variables for the nodes.
+    /// Additional environment variables for the nodes.
     pub environment: Vec<(String, String)>,
-    /// When it is over.
+    /// The condition that ends a run.
     pub stop_condition: StopCondition,
 }
 
-/// When a run is over.
+/// The condition that ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopCondition {
-    /// When its time is up and each step was done.
+    /// Stop when the duration has passed and every step has run.
     Completed,
-    /// As soon as a promise is seen to be broken: what more there would be to see is not wanted.
+    /// Stop as soon as the history contains an anomaly.
     FirstViolation,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug)]
 pub struct RunResult {
-    /// Everything that happened.
+    /// The recorded history.
     pub history: History,
-    /// What the checks say of it.
+    /// The results of checking the history.
     pub verdict: Verdict,
-    /// What the traffic came to.
+    /// The workload's totals, or `None` if the workload failed.
     pub report: Option<WorkloadReport>,
-    /// Why the run ended before its time, if it did.
+    /// The reason why the run was aborted, if it was.
     pub abort_reason: Option<String>,
 }
 
-/// Told how far a run is.
+/// Receives progress updates during a run.
 pub trait ProgressListener {
-    /// Something begins.
+    /// Called when a new phase or fault starts.
     fn on_step(&mut self, description: &str);
-    /// So many messages were accepted.
+    /// Called with the total number of messages accepted so far.
     fn on_accepted(&mut self, count: u64);
 }
 
-/// Runs a profile. What breaks in between ends the run, and what was seen is judged. The nodes' logs
-/// go to `folder`.
+/// Runs a profile and checks the history. Copies the node logs to `run_dir`. A failure during the
+/// run aborts it, and the history so far is still checked.
 ///
 /// # Errors
-/// When no cluster can be started, or evidence cannot be kept.
+/// Returns an error if the cluster or the workload cannot be started.
 pub async fn run(
     config: &RunConfig,
     run_dir: &Path,
@@ -109,7 +110,8 @@ pub async fn run(
     }
     let started = Instant::now();
     let recorder = Recorder::new(started);
-    // Clients go to whoever joins, too; before and after they find nobody there.
+    // Clients also try the spare node's address, which refuses connections unless that node has
+    // joined.
     let spare_node = profile.has_joins().then(|| cluster.spare_node());
     let all_nodes: Vec<_> = cluster.nodes().iter().cloned().chain(spare_node).collect();
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
@@ -130,7 +132,8 @@ pub async fn run(
     };
     let mut abort_reason = runner.run_nemesis(stop).await.err();
     observer.stop().await;
-    // A cluster that was seen to break a promise may never be whole again.
+    // Do not wait for recovery after a violation, because the cluster may never become healthy
+    // again.
     let failed_fast = runner.should_fail_fast();
     let mut is_healthy = !failed_fast;
     if is_healthy {
@@ -141,8 +144,9 @@ pub async fn run(
     abort_reason = abort_reason.or(invitations.finish(is_healthy).await.err());
     abort_reason = abort_reason.or(bank.finish(is_healthy).await.err());
     let Runner { cluster, resource_limits, workload, recorder, listener, .. } = runner;
-    listener.on_step("waiting for the last messages");
-    // A node that did not come back proves nothing: what is missing then has to be missed for as long as ever.
+    listener.on_step("waiting for the remaining messages to be delivered");
+    // A failed recovery does not prove data loss, so missing messages still get the full drain
+    // timeout.
     let is_violation_certain = failed_fast && checker::has_permanent_anomaly(&recorder.history());
     let drain_timeout = if is_violation_certain { FAIL_FAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
     let finished = workload.finish_with_timeout(drain_timeout).await;
@@ -197,7 +201,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
     }
 }
 
-/// Compares replicas and reads logs, when the traffic has ended.
+/// Records final resource usage, replica digests and logged errors after traffic has stopped.
 async fn collect_final_state(
     (mut cluster, resource_limits): (LocalCluster, Option<UsageLimits>),
     config: &RunConfig,
@@ -208,11 +212,11 @@ async fn collect_final_state(
 ) -> Result<()> {
     let mut compared = Ok(());
     if is_healthy {
-        listener.on_step("waiting for memory to be given back");
+        listener.on_step("waiting for nodes to release memory");
         observer::record_final_resources(&mut cluster, recorder, resource_limits).await;
         let mut scrubbed = Ok(());
         if config.profile.corrupts_files() {
-            listener.on_step("waiting until the nodes have read their disks");
+            listener.on_step("waiting for nodes to scrub their disks");
             scrubbed = cluster.wait_for_scrub(&cluster.ids()).await;
         }
         listener.on_step("comparing the replicas");
@@ -222,17 +226,18 @@ async fn collect_final_state(
     for node in cluster.all_known_nodes() {
         observer::scan_log(node.id, &node.log, &config.profile.expected_errors, recorder)?;
         let destination = run_dir.join(format!("node-{}.log", node.id));
-        std::fs::copy(&node.log, destination).context("a log cannot be kept")?;
+        std::fs::copy(&node.log, destination)
+            .context("cannot copy a node's log to the run directory")?;
     }
     compared.and(stopped)
 }
 
-/// A run that goes on.
+/// The state of a run in progress.
 struct Runner<'a, W> {
     config: &'a RunConfig,
     nemesis: Nemesis,
     cluster: LocalCluster,
-    /// What nodes may use in the end, once there was a look at them.
+    /// The limits on final resource usage, once the baseline has been sampled.
     resource_limits: Option<UsageLimits>,
     workload: Workload,
     recorder: Recorder,
@@ -240,13 +245,13 @@ struct Runner<'a, W> {
 }
 
 impl<W: ProgressListener> Runner<'_, W> {
-    /// Whether a broken promise is all that is wanted, and one was seen.
+    /// Returns `true` if the run should stop at the first violation and one has been found.
     fn should_fail_fast(&self) -> bool {
         self.config.stop_condition == StopCondition::FirstViolation
             && checker::has_anomaly_so_far(&self.recorder.history())
     }
 
-    /// Inflicts step after step until the time is up and each was there once.
+    /// Runs steps until the duration has passed and every step has run once.
     async fn run_nemesis(&mut self, stop: &CancellationToken) -> Result<()> {
         let profile = &self.config.profile;
         self.listener.on_step("warming up");
@@ -265,7 +270,7 @@ impl<W: ProgressListener> Runner<'_, W> {
                 return Ok(());
             }
             if self.recorder.is_nearly_full() {
-                self.listener.on_step("the history is as long as it may be: the run ends early");
+                self.listener.on_step("ending the run early because the history is nearly full");
                 return Ok(());
             }
             let (index, mut rng) = schedule.next_step();
@@ -294,7 +299,7 @@ impl<W: ProgressListener> Runner<'_, W> {
                 let recovery = schedule::recovery_for(&fault);
                 let injection = self.inject(fault).await;
                 let is_active = !matches!(injection, InjectionResult::Skipped(_));
-                // A shape that follows another takes its place, and one remedy is enough.
+                // Successive partitions replace each other, so a single recovery action is enough.
                 let recovery =
                     recovery.filter(|recovery| is_active && !recoveries.contains(recovery));
                 recoveries.extend(recovery);
@@ -312,19 +317,20 @@ impl<W: ProgressListener> Runner<'_, W> {
         Ok(())
     }
 
-    /// A node is ready before its scrub has found what is damaged. Until that is mended the next step's fault would
-    /// take a second replica of three, and nothing is promised of that.
+    /// Waits until the nodes have found and repaired injected corruption. A node is ready before
+    /// its scrub finishes, and the next fault could otherwise take out a second of 3 replicas.
     async fn wait_for_repair(&mut self, nodes: &[u16]) -> Result<()> {
-        self.listener.on_step("waiting until the damage is found and mended");
+        self.listener.on_step("waiting for the corruption to be detected and repaired");
         if self.cluster.wait_for_scrub(nodes).await.is_err() {
-            // A node that finds its rows damaged begins anew, and does not answer meanwhile.
+            // A node that finds corrupt state re-seeds itself and does not respond in the meantime.
             self.cluster.wait_healthy(REPAIR_TIMEOUT).await?;
             self.cluster.wait_for_scrub(nodes).await?;
         }
         self.cluster.wait_healthy(REPAIR_TIMEOUT).await
     }
 
-    /// A node is looked at, goes on, and is killed: then it can be damaged with what it was.
+    /// Copies a node's files, lets it run for `hold` and kills it. The copy provides the old
+    /// content for a stale chunk.
     async fn prepare_corruption(&mut self, node: u16, hold: Duration) -> Result<()> {
         self.nemesis.snapshot_files(&self.cluster, node)?;
         self.wait(hold).await;
@@ -337,7 +343,7 @@ impl<W: ProgressListener> Runner<'_, W> {
         self.nemesis.inject(&mut self.cluster, &mut self.workload, fault).await
     }
 
-    /// Lets a fault last, whatever the traffic does.
+    /// Waits for `duration` while reporting progress, whether or not messages are accepted.
     async fn wait(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
@@ -346,17 +352,17 @@ impl<W: ProgressListener> Runner<'_, W> {
         }
     }
 
-    /// Lets traffic flow, and waits until it does.
+    /// Runs the workload for `duration`, then waits until another message is accepted.
     async fn run_traffic(&mut self, duration: Duration) -> Result<()> {
-        self.listener.on_step("traffic flows");
+        self.listener.on_step("running traffic");
         self.wait(duration).await;
         self.workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await
     }
 
-    /// Ends all faults, waits until the cluster is whole, and sends nothing more.
+    /// Ends all faults, waits until the cluster is healthy and stops the senders.
     async fn heal_and_stop_sending(&mut self) -> Result<()> {
         let settled = self.inject(Fault::HealAll).await;
-        self.listener.on_step("seeing the last messages through");
+        self.listener.on_step("waiting for in-flight sends to complete");
         self.workload.stop_sending().await?;
         match settled {
             InjectionResult::Installed(_) => Ok(()),

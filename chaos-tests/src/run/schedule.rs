@@ -1,58 +1,60 @@
-//! What is done to whom: pure, decided by a seed and by who leads.
+//! Chooses the order of steps and the targets of faults. The choices depend only on the seed and
+//! the current leader.
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
 use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
 use crate::faults::{Fault, UnsyncedWrites};
 
-/// The order of steps: rounds of all of them, each shuffled.
+/// The order of steps. Each round runs all steps once, in shuffled order.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
     steps: usize,
     rng: SmallRng,
-    /// Of this round, the last first.
+    /// The steps left in this round, in reverse order.
     remaining: Vec<usize>,
     started: usize,
 }
 
 impl Schedule {
-    /// Of so many steps.
+    /// Creates a schedule for `steps` steps.
     pub(super) fn new(steps: usize, seed: u64) -> Self {
         Self { steps, rng: SmallRng::seed_from_u64(seed), remaining: Vec::new(), started: 0 }
     }
 
-    /// Which step is next, and what decides it.
+    /// Returns the index of the next step and the random number generator for its decisions.
     pub(super) fn next_step(&mut self) -> (usize, SmallRng) {
         if self.remaining.is_empty() {
             self.remaining = (0..self.steps).collect();
             self.remaining.shuffle(&mut self.rng);
         }
         self.started += 1;
-        let step = self.remaining.pop().expect("it was just filled");
+        let step = self.remaining.pop().expect("the list was just refilled");
         (step, SmallRng::seed_from_u64(self.rng.random()))
     }
 
-    /// Whether each step was done at least once.
+    /// Returns `true` if every step has been started at least once.
     pub(super) fn has_run_all_steps(&self) -> bool {
         self.started >= self.steps
     }
 }
 
-/// Who there is to be hit.
+/// Chooses the target nodes for the faults of one step.
 #[derive(Clone, Debug)]
 pub(super) struct NodePicker {
-    /// Nodes 1 to this.
+    /// The number of nodes, whose ids start at 1.
     pub(super) nodes: u16,
-    /// Who leads the registry.
+    /// The leader of the metadata group, if known.
     pub(super) leader: Option<u16>,
-    /// Who is hit already in this step.
+    /// The nodes already targeted in this step.
     pub(super) targeted: Vec<u16>,
-    /// Who has joined in this step.
+    /// The node that joined in this step, if any.
     pub(super) joined: Option<u16>,
 }
 
 impl NodePicker {
-    /// Chooses nodes; fewer, or none, when the others are taken.
+    /// Chooses nodes that this step has not targeted yet. Returns fewer, or none, if too few
+    /// remain.
     pub(super) fn choose(&mut self, target: NodeSelector, rng: &mut SmallRng) -> Vec<u16> {
         let mut candidates: Vec<u16> =
             (1..=self.nodes).filter(|node| !self.targeted.contains(node)).collect();
@@ -66,7 +68,7 @@ impl NodePicker {
                 1
             }
             NodeSelector::Leader => {
-                // Whoever it is when nobody says who leads.
+                // Fall back to a random node if the leader is unknown or already targeted.
                 let leader = self.leader.filter(|leader| candidates.contains(leader));
                 candidates = leader.or(candidates.first().copied()).into_iter().collect();
                 1
@@ -83,7 +85,8 @@ impl NodePicker {
     }
 }
 
-/// The faults of one spec, in their order: for most it is one. None when nobody is left to be hit.
+/// Resolves a specification to the faults to inject, in order. Most produce one fault, or none if
+/// no target node remains.
 pub(super) fn resolve_faults(
     spec: &FaultSpec,
     picker: &mut NodePicker,
@@ -161,8 +164,8 @@ pub(super) fn resolve_faults(
     if fault.nodes().is_empty() { Vec::new() } else { vec![fault] }
 }
 
-/// In which order faults are ended: as they came, but who left comes back before who joined leaves;
-/// the others need one of them, and all that runs.
+/// Sorts recovery actions. Membership changes follow restarts, because they need all nodes running.
+/// A removed node rejoins before an added one leaves, so that enough nodes remain.
 pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
     recoveries.sort_by_key(|recovery| match recovery {
         Fault::Join { .. } => 1,
@@ -174,7 +177,7 @@ pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
     recoveries
 }
 
-/// Whether a step ends by itself.
+/// Returns the recovery action that ends `fault`, or `None` if it needs none.
 pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     match fault {
         Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
@@ -200,7 +203,7 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     }
 }
 
-/// Whether a step's faults can do without the pause that a step is held for.
+/// Returns `true` if all of a step's faults are procedures that need no hold time afterward.
 pub(super) fn is_rolling(step: &Step) -> bool {
     step.faults.iter().all(|spec| {
         matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
@@ -234,7 +237,7 @@ fn partition_faults(
             .flat_map(|other| isolated.iter().flat_map(|node| both_directions(*node, *other)))
             .collect()
     };
-    // Each from everybody, the others that are cut off too.
+    // Cut each isolated node off from all others, including the other isolated nodes.
     let isolate_each = |isolated: &[u16]| -> Vec<(u16, u16)> {
         let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
         let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
@@ -264,7 +267,7 @@ fn partition_faults(
         PartitionShape::Bridge => {
             let mut order = nodes.clone();
             order.shuffle(rng);
-            let (bridge, rest) = order.split_first().expect("there are nodes");
+            let (bridge, rest) = order.split_first().expect("the cluster has at least one node");
             let (left, right) = rest.split_at(rest.len() / 2);
             debug_assert!(!left.contains(bridge));
             let pairs =
@@ -294,8 +297,8 @@ fn partition_faults(
     }
 }
 
-/// Each node from all but its neighbours in this order; of three each is the neighbour of both, so
-/// there a ring is a chain.
+/// Returns the cuts that leave each node connected only to its neighbors in `order`. A ring of 3
+/// would cut nothing, so 3 nodes form a chain.
 fn ring_cuts(order: &[u16]) -> Vec<(u16, u16)> {
     let count = order.len();
     let is_adjacent = |i: usize, j: usize| {
@@ -406,7 +409,8 @@ mod tests {
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Ring)[0] else {
                     panic!()
                 };
-                // Of five each reaches two others, of three the ends of the chain one.
+                // With 5 nodes, each reaches 2 others. With 3, each end of the chain reaches only
+                // the middle node.
                 assert_eq!(cuts.len(), if nodes == 5 { 10 } else { 2 });
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Bridge)[0] else {
                     panic!()

@@ -1,4 +1,4 @@
-//! A device: its id, its key pair, its API key.
+//! Registers devices and holds their credentials.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -12,16 +12,17 @@ use super::{RestClient, WireError};
 /// A registered device.
 #[derive(Clone, Debug)]
 pub struct Device {
-    /// Its id.
+    /// The device id.
     pub id: String,
-    /// Its API key.
+    /// The device's API key.
     pub api_key: String,
 }
 
-/// Registers `id` with a fresh key pair, signed, so that it works in open and in signed mode.
+/// Registers `id` with a new key pair. The request is signed, so it works in both open and signed
+/// registration modes.
 ///
 /// # Errors
-/// When the node does not answer within `deadline`, or refuses.
+/// Returns an error if the node rejects the request or does not respond within `timeout`.
 pub async fn register(
     rest: &mut RestClient,
     id: &str,
@@ -30,11 +31,11 @@ pub async fn register(
     register_with_secret(rest, id, &rand::random(), timeout).await
 }
 
-/// As [`register`], with the key pair of `secret`. Who tries again needs the same one: an attempt
-/// without an answer may have taken the id.
+/// Registers `id` with the key pair derived from `secret`. Retries must use the same secret,
+/// because an attempt that timed out may have claimed the id.
 ///
 /// # Errors
-/// When the node does not answer within `deadline`, or refuses.
+/// Returns an error if the node rejects the request or does not respond within `timeout`.
 pub async fn register_with_secret(
     rest: &mut RestClient,
     id: &str,
@@ -46,7 +47,7 @@ pub async fn register_with_secret(
         "device_id": id,
         "public_key": BASE64.encode(signing_key.verifying_key().as_bytes()),
     });
-    // Builds to compare with may know no challenges; they let a new device in without.
+    // Older builds may not support challenges. They accept a new device without a signature.
     let challenge_response =
         rest.get(&format!("/api/v1/auth/challenge?device_id={id}"), timeout).await?;
     if let (Some(text), Some(challenge)) =
@@ -65,7 +66,7 @@ pub async fn register_with_secret(
 }
 
 impl Device {
-    /// A REST client of this device.
+    /// Returns a REST client for `node` that authenticates as this device.
     pub fn rest_client(&self, node: SocketAddr) -> RestClient {
         RestClient::new(node, Some(&self.api_key))
     }

@@ -1,30 +1,31 @@
-//! Where a node serves clients.
+//! The address and TLS settings of a node's client port.
 
 use std::{net::SocketAddr, time::Duration};
 
 use super::{DialOptions, RestClient, TlsMode};
 
-/// The client port of a node.
+/// The address and TLS settings of a node's client port.
 #[derive(Clone, Debug)]
 pub struct ClientEndpoint {
-    /// Its address.
+    /// The address of the client port.
     pub addr: SocketAddr,
-    /// What it speaks.
+    /// The TLS settings for connecting to the port.
     pub tls: TlsMode,
 }
 
 impl ClientEndpoint {
-    /// One without TLS.
+    /// Creates an endpoint without TLS.
     pub fn plain(addr: SocketAddr) -> Self {
         Self { addr, tls: TlsMode::Plain }
     }
 
-    /// A REST client, with the API key of a device where there is one.
+    /// Returns a REST client for this endpoint, authenticated with `api_key` if given.
     pub fn rest_client(&self, api_key: Option<&str>) -> RestClient {
         RestClient::new(self.addr, api_key).with_tls(self.tls.clone())
     }
 
-    /// A way to connect a WebSocket, from the system's choice of source address.
+    /// Returns the options for opening a WebSocket to this endpoint from the default source
+    /// address.
     pub fn dial_options(&self, timeout: Duration) -> DialOptions {
         DialOptions { tls: self.tls.clone(), ..DialOptions::new(self.addr, timeout) }
     }

@@ -1,37 +1,37 @@
-//! Why a call of the stock client did not succeed.
+//! The error type of the test clients.
 
-/// Why a call did not succeed, by what is known of its effect.
+/// A failed request. The variant indicates whether the request may have taken effect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// There is no connection: the request was not sent.
+    /// No connection could be made, so the request was not sent.
     #[error("not connected: {0}")]
     NotConnected(#[source] std::io::Error),
-    /// The request was sent, perhaps in part, and the answer did not come: *unknown*.
-    #[error("the connection broke: {0}")]
+    /// The HTTP connection failed before a response arrived. The request may have taken effect.
+    #[error("HTTP connection failed: {0}")]
     Http(#[source] hyper::Error),
-    /// The WebSocket broke: *unknown*.
-    #[error("the WebSocket broke: {0}")]
+    /// The WebSocket connection failed. The request may have taken effect.
+    #[error("WebSocket connection failed: {0}")]
     WebSocket(#[source] Box<tokio_tungstenite::tungstenite::Error>),
     /// The server closed the WebSocket.
-    #[error("closed with {code:?}")]
+    #[error("the server closed the WebSocket with code {code:?}")]
     Closed {
         /// The close code, if there was one.
         code: Option<u16>,
     },
-    /// No answer in time: *unknown*.
-    #[error("no answer in time")]
+    /// No response arrived in time. The request may have taken effect.
+    #[error("request timed out")]
     Timeout,
-    /// The server answered something that the contract does not know here.
-    #[error("unexpected answer: {status} {body}")]
+    /// The server's response is not one that the protocol allows at this point.
+    #[error("unexpected response: {status} {body}")]
     UnexpectedResponse {
-        /// HTTP status, 0 on a WebSocket.
+        /// The HTTP status code, or 0 for other transports.
         status: u16,
-        /// What came.
+        /// The response body or frame.
         body: serde_json::Value,
     },
-    /// An answer that is not JSON.
-    #[error("an answer that is not JSON: {0}")]
+    /// The response could not be parsed as the expected JSON.
+    #[error("invalid JSON in response: {0}")]
     InvalidJson(#[source] serde_json::Error),
 }
 

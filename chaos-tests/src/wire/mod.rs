@@ -1,8 +1,9 @@
-//! A stock MOSA client in miniature, written against the published contract.
+//! Minimal protocol clients for tests.
 //!
-//! It shares no code with the server, so that a mistake in an encoder is not undone by the same
-//! mistake in the decoder. Plain HTTP and WS, or with TLS where a cluster's client ports have it. And a
-//! stock Meshtastic node's MQTT, as far as it is idle. (Mosaic's, which only measures, does use the server's codec.)
+//! The MOSA client is written from the published specification and shares no code with the server,
+//! so an encoder bug cannot be masked by the same bug in the decoder. It supports HTTP and
+//! WebSocket, with or without TLS. The MQTT client imitates an idle Meshtastic radio. The Mosaic
+//! client is used only for benchmarks and does share the server's codec.
 
 mod device;
 mod endpoint;

@@ -1,4 +1,5 @@
-//! A client of Mosaic over WebSocket, as devices come: so that both are measured over the same way.
+//! A Mosaic client for benchmarks. It uses WebSocket, like MOSA devices, so that the results are
+//! comparable.
 
 use anyhow::{Context as _, Result};
 use bytes::BytesMut;
@@ -11,7 +12,7 @@ use tokio_tungstenite::{
 
 use super::{DialOptions, tls::BoxedStream, websocket::READ_BUFFER_BYTES};
 
-/// One connection, without a key. Whoever uses it has the deadlines.
+/// An unauthenticated Mosaic connection. The caller is responsible for timeouts.
 #[derive(Debug)]
 pub(crate) struct MosaicClient(WebSocketStream<BoxedStream>);
 
@@ -22,14 +23,14 @@ impl MosaicClient {
         let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);
         let handshake =
             client_async_with_config(request.with_sub_protocol("mosaic2025"), stream, Some(config));
-        Ok(Self(handshake.await.context("the node speaks no Mosaic")?.0))
+        Ok(Self(handshake.await.context("the Mosaic WebSocket handshake failed")?.0))
     }
 
     pub(crate) async fn send(&mut self, message: &MosaicMessage) -> Result<()> {
         self.send_all([message]).await
     }
 
-    /// Says them in one go.
+    /// Sends all messages with a single flush.
     pub(crate) async fn send_all(
         &mut self,
         messages: impl IntoIterator<Item = &MosaicMessage>,
@@ -44,10 +45,11 @@ impl MosaicClient {
 
     pub(crate) async fn recv(&mut self) -> Result<MosaicMessage> {
         loop {
-            let frame = self.0.next().await.context("the node has closed")??;
+            let frame = self.0.next().await.context("the node closed the connection")??;
             if let tungstenite::Message::Binary(bytes) = frame {
-                let header =
-                    MessageHeader::parse(*bytes.first_chunk().context("a message without a head")?);
+                let header = MessageHeader::parse(
+                    *bytes.first_chunk().context("the message is shorter than a Mosaic header")?,
+                );
                 return Ok(MosaicMessage::parse(header, bytes.slice(HEADER_BYTES..))?);
             }
         }

@@ -1,4 +1,5 @@
-//! The MQTT client of a stock Meshtastic node that hears nobody: it signs in, asks for its channels, and pings.
+//! An MQTT client that imitates an idle Meshtastic radio. It connects, subscribes to its channels
+//! and sends pings.
 
 use std::{io, time::Duration};
 
@@ -10,30 +11,31 @@ use tokio::{
 
 use super::{DialOptions, WireError, tls::BoxedStream};
 
-/// After which a node says something, in seconds.
+/// The MQTT keep-alive interval, in seconds.
 const KEEP_ALIVE_SECONDS: u8 = 15;
-/// What it asks for, each in a packet of its own.
+/// The topic filters that the radio subscribes to, with one packet each.
 const TOPIC_FILTERS: [&str; 2] = ["msh/EU_868/2/e/LongFast/+", "msh/EU_868/2/e/PKI/+"];
-/// `PINGREQ` of MQTT 3.1.1.
+/// The MQTT 3.1.1 `PINGREQ` packet.
 const PINGREQ: [u8; 2] = [0xc0, 0];
 
-/// A node that is let in.
+/// A connected and subscribed radio.
 #[derive(Debug)]
 pub struct RadioClient {
     stream: BoxedStream,
 }
 
 impl RadioClient {
-    /// Connects as the node of this number, without a password.
+    /// Connects as the radio with the given node number, without a password.
     ///
     /// # Errors
-    /// When it is not let in before the deadline.
+    /// Returns an error if the connection is rejected or times out.
     pub async fn connect(dial: DialOptions, number: u32) -> Result<Self, WireError> {
         let connect_timeout = dial.timeout;
         let connect = async {
             let stream = dial.tls.connect(dial.node, dial.source).await;
             let mut radio = Self { stream: stream.map_err(WireError::NotConnected)? };
-            // Version 4; a user name and a password, both empty, and a clean session.
+            // Use protocol level 4 (MQTT 3.1.1), a clean session, and an empty user name and
+            // password.
             let mut connect_body = [b"\0\x04MQTT\x04\xc2\0", &[KEEP_ALIVE_SECONDS][..]].concat();
             for text in [format!("!{number:08x}").as_str(), "", ""] {
                 write_string(text, &mut connect_body);
@@ -50,7 +52,7 @@ impl RadioClient {
         timeout(connect_timeout, connect).await.map_err(|_| WireError::Timeout)?
     }
 
-    /// Sends a packet of fewer than 128 bytes, which has to be answered so.
+    /// Sends a packet of fewer than 128 bytes and checks that the response equals `expected`.
     async fn request<const N: usize>(
         &mut self,
         packet_type: u8,
@@ -72,7 +74,7 @@ impl RadioClient {
         }
     }
 
-    /// Pings until the connection ends.
+    /// Sends keep-alive pings until the connection closes.
     pub async fn keep_alive(mut self) {
         let mut buffer = [0; 16];
         loop {

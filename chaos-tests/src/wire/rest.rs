@@ -1,4 +1,4 @@
-//! REST over one kept-alive connection.
+//! A REST client that uses a single keep-alive connection.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,25 +13,27 @@ use super::{TlsMode, WireError};
 use crate::clock::unix_seconds;
 
 const TIMESTAMP_HEADER: &str = "x-mosa-timestamp";
-/// The number of retries with the node's time. The clock may jump between two attempts.
+/// The maximum number of retries with the node's time after a clock skew rejection. The clock may
+/// jump again between attempts.
 const MAX_CLOCK_SKEW_RETRIES: usize = 2;
 
-/// What the server answered, as it came.
+/// An HTTP response whose body has not been parsed.
 #[derive(Clone, Debug)]
 pub struct RawResponse {
-    /// HTTP status.
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// The body.
+    /// The response body.
     pub bytes: Bytes,
     is_json: bool,
     date: Option<u64>,
 }
 
 impl RawResponse {
-    /// What it says.
+    /// Parses the body according to its content type.
     ///
     /// # Errors
-    /// When it is not the JSON that it claims to be.
+    /// Returns [`WireError::InvalidJson`] if the content type is JSON but the body is not valid
+    /// JSON.
     pub fn parse(self) -> Result<JsonResponse, WireError> {
         let body = if self.bytes.is_empty() {
             Value::Null
@@ -44,43 +46,45 @@ impl RawResponse {
     }
 }
 
-/// What the server answered.
+/// An HTTP response with a parsed body.
 #[derive(Clone, Debug)]
 pub struct JsonResponse {
-    /// HTTP status.
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// The body, `null` when there is none, a string when it is not JSON by its type.
+    /// The JSON body. It is `null` if the body is empty, and a string if the content type is not
+    /// JSON.
     pub body: Value,
-    /// The server's time, in seconds since 1970.
+    /// The server's `Date` header, in seconds since the Unix epoch.
     pub date: Option<u64>,
 }
 
 impl JsonResponse {
-    /// The stable code of a problem answer, or nothing.
+    /// Returns the error code of a problem response, or an empty string if there is none.
     pub fn code(&self) -> &str {
         self.body["code"].as_str().unwrap_or_default()
     }
 
-    /// The reply as an error that shows it.
+    /// Converts the response into a [`WireError::UnexpectedResponse`].
     pub fn into_error(self) -> WireError {
         WireError::UnexpectedResponse { status: self.status.as_u16(), body: self.body }
     }
 }
 
-/// A REST client of one node. The connection is made when needed and made again after an error;
-/// no request is repeated, except one that the node rejected because the two clocks differ.
+/// A REST client for one node. It connects on demand and reconnects after an error. It retries only
+/// requests that were rejected for clock skew.
 #[derive(Debug)]
 pub struct RestClient {
     node: SocketAddr,
     tls: TlsMode,
     api_key: Option<String>,
     connection: Option<http1::SendRequest<Full<Bytes>>>,
-    /// How many seconds the node's clock was ahead when it last rejected a request's timestamp.
+    /// The offset of the node's clock in seconds, as of its last rejection of a request's
+    /// timestamp.
     clock_offset: i64,
 }
 
 impl RestClient {
-    /// A client of `node`, without TLS, not yet connected.
+    /// Creates a client for `node` without TLS. It connects on the first request.
     pub fn new(node: SocketAddr, api_key: Option<&str>) -> Self {
         Self {
             node,
@@ -91,22 +95,22 @@ impl RestClient {
         }
     }
 
-    /// The same, with what the node speaks.
+    /// Sets the client's TLS settings.
     pub fn with_tls(self, tls: TlsMode) -> Self {
         Self { tls, ..self }
     }
 
-    /// Is somebody else from now on, on the same connection.
+    /// Changes the API key for later requests, and keeps the connection.
     pub fn set_api_key(&mut self, api_key: &str) {
         self.api_key = Some(api_key.to_owned());
     }
 
-    /// Which node it talks to.
+    /// Returns the address of the client's current node.
     pub fn node(&self) -> SocketAddr {
         self.node
     }
 
-    /// Moves to another node.
+    /// Directs later requests to `node`.
     pub fn switch_node(&mut self, node: SocketAddr) {
         if self.node != node {
             self.node = node;
@@ -114,10 +118,12 @@ impl RestClient {
         }
     }
 
-    /// A GET.
+    /// Sends a GET request and parses the response. An HTTP error status is returned as a normal
+    /// [`JsonResponse`].
     ///
     /// # Errors
-    /// When no answer came within `deadline`; an answer with an error status is a [`JsonResponse`].
+    /// Returns an error if the connection fails, the request times out or the response is invalid
+    /// JSON.
     pub async fn get(
         &mut self,
         path: &str,
@@ -126,10 +132,10 @@ impl RestClient {
         self.get_raw(path, request_timeout).await?.parse()
     }
 
-    /// A GET whose answer is not looked into.
+    /// Sends a GET request and returns the unparsed response.
     ///
     /// # Errors
-    /// When no answer came within `deadline`.
+    /// Returns an error if the connection fails or the request times out.
     pub async fn get_raw(
         &mut self,
         path: &str,
@@ -139,10 +145,11 @@ impl RestClient {
         self.send(request, request_timeout).await
     }
 
-    /// A GET over a connection of its own, whose body is yet to be read.
+    /// Sends a GET request on a new connection and returns the response with a streaming body.
     ///
     /// # Errors
-    /// When no answer began within `deadline`.
+    /// Returns an error if the connection fails or the headers do not arrive within
+    /// `request_timeout`.
     pub async fn get_streaming(
         &self,
         path: &str,
@@ -156,10 +163,10 @@ impl RestClient {
         timeout(request_timeout, exchange).await.map_err(|_| WireError::Timeout)?
     }
 
-    /// A POST of a text that is JSON already; the answer is not looked into.
+    /// Sends a POST request with a serialized JSON body and returns the unparsed response.
     ///
     /// # Errors
-    /// As [`Self::get_raw`].
+    /// Returns an error if the connection fails or the request times out.
     pub async fn post_raw(
         &mut self,
         path: &str,
@@ -170,10 +177,12 @@ impl RestClient {
         self.send(request, request_timeout).await
     }
 
-    /// A POST.
+    /// Sends a POST request and parses the response. An HTTP error status is returned as a normal
+    /// [`JsonResponse`].
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// Returns an error if the connection fails, the request times out or the response is invalid
+    /// JSON.
     pub async fn post(
         &mut self,
         path: &str,
@@ -207,14 +216,16 @@ impl RestClient {
         request: Request<Full<Bytes>>,
         request_timeout: Duration,
     ) -> Result<RawResponse, WireError> {
-        // Taken out while in use: a call that is dropped or fails leaves no half-used connection.
+        // Take the connection while it is in use, so that a canceled or failed request cannot leave
+        // it half used.
         let mut connection = self.connection.take();
         let exchange = async {
             if connection.as_ref().is_none_or(http1::SendRequest::is_closed) {
                 connection = Some(connect(self.node, &self.tls).await?);
             }
-            let connection = connection.as_mut().expect("it was made just before");
-            // Not ready: the server closed the idle connection before anything was sent.
+            let connection = connection.as_mut().expect("the connection was just opened");
+            // A failure here means that the server closed the idle connection before the request
+            // was sent.
             connection
                 .ready()
                 .await
@@ -254,7 +265,9 @@ impl RestClient {
             }
             None => Bytes::new(),
         };
-        request.body(Full::new(bytes)).expect("paths and keys of the workload are valid")
+        request
+            .body(Full::new(bytes))
+            .expect("the workload's paths and API keys are valid in a request")
     }
 }
 
@@ -263,7 +276,7 @@ fn parse_date_header(date: &header::HeaderValue) -> Option<u64> {
     Some(date.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
 }
 
-/// `application/json` and all `application/…+json`.
+/// Returns `true` for `application/json` and any `+json` content type.
 fn is_json(value: &header::HeaderValue) -> bool {
     let essence = value.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
     essence.trim_ascii_end().ends_with(b"json")
@@ -276,7 +289,8 @@ async fn connect(
     let stream = tls.connect(node, None).await.map_err(WireError::NotConnected)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(WireError::Http)?;
-    // Ends by itself when the sender is dropped or the server closes; its error shows in the call.
+    // The task ends when the sender is dropped or the server disconnects. Its errors surface
+    // through requests.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -1,4 +1,4 @@
-//! Connections to client ports, with TLS or without.
+//! Opens plaintext or TLS connections to client ports.
 
 use std::{
     fmt,
@@ -19,12 +19,12 @@ use tokio_rustls::{
     },
 };
 
-/// Whether a client port speaks TLS.
+/// The TLS settings for connecting to a client port.
 #[derive(Clone)]
 pub enum TlsMode {
-    /// It does not.
+    /// Connect without TLS.
     Plain,
-    /// It does, with a certificate of an authority that is trusted.
+    /// Connect with TLS, and verify the server against the trusted certificate authorities.
     Tls(TlsConnector),
 }
 
@@ -38,10 +38,10 @@ impl fmt::Debug for TlsMode {
 }
 
 impl TlsMode {
-    /// TLS 1.2 or 1.3 with the certificate authorities of a PEM text alone.
+    /// Creates settings for TLS 1.2 and 1.3 that trust only the certificate authorities in `pem`.
     ///
     /// # Errors
-    /// When it holds something that is no authority's certificate.
+    /// Returns an error if `pem` contains an invalid certificate.
     pub fn from_ca_pem(pem: &[u8]) -> anyhow::Result<Self> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(pem) {
@@ -55,14 +55,14 @@ impl TlsMode {
         Ok(Self::Tls(TlsConnector::from(Arc::new(config))))
     }
 
-    /// Connects to `node`, from `source` where that is given.
+    /// Connects to `node`, binding to the `source` address if one is given.
     pub(super) async fn connect(
         &self,
         node: SocketAddr,
         source: Option<IpAddr>,
     ) -> std::io::Result<BoxedStream> {
         let tcp = connect_tcp(node, source).await?;
-        // What is timed is the relay, not Nagle's algorithm.
+        // Disable Nagle's algorithm, which would distort the measured latency.
         tcp.set_nodelay(true)?;
         Ok(match self {
             Self::Plain => Box::new(tcp),
@@ -74,10 +74,10 @@ impl TlsMode {
     }
 }
 
-/// A connection, encrypted or not.
+/// A plaintext or TLS connection.
 pub(super) type BoxedStream = Box<dyn AsyncStream>;
 
-/// What a connection can do.
+/// The traits that a connection must implement.
 pub(super) trait AsyncStream:
     AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin
 {

@@ -1,4 +1,5 @@
-//! WebSocket: authenticated, with explicit acknowledgement or, as a stock client, by Pong alone.
+//! A MOSA WebSocket client that acknowledges messages explicitly or, like a stock client, only with
+//! Pongs.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -19,65 +20,66 @@ use tokio_tungstenite::{
 
 use super::{TlsMode, WireError, tls::BoxedStream};
 
-/// Read buffer of a socket. The library's default of 128 KiB a socket would be what a measurement
-/// with 10,000 of them shows; a frame of the workload has less than 4 KiB.
+/// The read buffer size per socket. The library's default of 128 KiB would dominate measurements
+/// with 10,000 sockets, and typical workload frames are under 4 KiB.
 pub(super) const READ_BUFFER_BYTES: usize = 4 * 1024;
-/// What [`WsClient::feed_text`] may hold back; the library takes the memory only when it is needed.
+/// The number of bytes that [`WsClient::feed_text`] may buffer. The memory is allocated only when
+/// needed.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 
-/// How a device acknowledges.
+/// The way in which a device acknowledges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckMode {
-    /// It says nothing of it; its stack answers Pings.
+    /// Acknowledge implicitly, through the Pongs that the WebSocket library sends.
     Pong,
-    /// By `ack` frames.
+    /// Acknowledge explicitly with `ack` frames.
     Explicit,
 }
 
-/// Where to connect.
+/// The options for connecting to a node.
 #[derive(Clone, Debug)]
 pub struct DialOptions {
-    /// The node.
+    /// The address of the node's client port.
     pub node: SocketAddr,
-    /// The source address, `None` for the system's choice: more than 28,000 connections to one
-    /// port need several.
+    /// The source address, or `None` for the default. More than 28,000 connections to one port need
+    /// several addresses.
     pub source: Option<IpAddr>,
-    /// Whether the node speaks TLS there.
+    /// The TLS settings for the connection.
     pub tls: TlsMode,
-    /// For connecting and authenticating together.
+    /// The combined timeout for connecting and authenticating.
     pub timeout: Duration,
 }
 
 impl DialOptions {
-    /// Without TLS, from the system's choice of source address.
+    /// Creates options for a plaintext connection from the default source address.
     pub fn new(node: SocketAddr, timeout: Duration) -> Self {
         Self { node, source: None, tls: TlsMode::Plain, timeout }
     }
 }
 
-/// A message as it comes out of a mailbox, over REST or WebSocket.
+/// A message delivered from a mailbox, over REST or WebSocket.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeliveredMessage {
-    /// The sender's id for it.
+    /// The message id that the sender chose.
     pub message_id: String,
-    /// Who sent it.
+    /// The sender's device id.
     pub sender_id: String,
-    /// Base64.
+    /// The Base64-encoded content.
     pub content: String,
-    /// A word or a number.
+    /// The priority, as a name or a number.
     pub priority: Value,
-    /// Its number in its mailbox and priority.
+    /// The sequence number within the mailbox and priority.
     pub seq: u64,
 }
 
 impl DeliveredMessage {
-    /// The priority as 0 to 3, `None` when it is none.
+    /// Returns the priority as a level from 0 to 3, or `None` if it is invalid.
     pub fn priority_level(&self) -> Option<u8> {
         parse_priority(&self.priority)
     }
 }
 
-/// A priority as 0 to 3, from its word or number.
+/// Parses a priority name or number into a level from 0 to 3.
 fn parse_priority(priority: &Value) -> Option<u8> {
     match priority {
         Value::String(text) => ["low", "normal", "high", "urgent"]
@@ -89,27 +91,27 @@ fn parse_priority(priority: &Value) -> Option<u8> {
     }
 }
 
-/// What the server says.
+/// A frame received from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServerFrame {
     /// A message for this device.
     Message(DeliveredMessage),
-    /// A message of this device was accepted.
+    /// The relay accepted a message that this device sent.
     Accepted {
-        /// Its id.
+        /// The id of the accepted message.
         message_id: String,
     },
-    /// Numbers that will never come.
+    /// A range of sequence numbers that will never be delivered.
     Skipped {
-        /// 0 to 3.
+        /// The priority of the range, from 0 to 3.
         priority: u8,
-        /// First number.
+        /// The first skipped sequence number.
         from: u64,
-        /// Last number.
+        /// The last skipped sequence number.
         to: u64,
     },
-    /// Anything else, errors too.
+    /// Any other frame, including errors.
     Other(Value),
 }
 
@@ -150,8 +152,8 @@ impl WsClient {
     /// Connects and authenticates.
     ///
     /// # Errors
-    /// When that does not succeed before the deadline; a refused key is
-    /// [`WireError::UnexpectedResponse`] with the `auth_error`.
+    /// Returns an error if the connection fails or times out. A rejected API key produces
+    /// [`WireError::UnexpectedResponse`] with the `auth_error` frame.
     pub async fn connect(
         dial: DialOptions,
         api_key: &str,
@@ -177,17 +179,17 @@ impl WsClient {
         timeout(connect_timeout, connect).await.map_err(|_| WireError::Timeout)?
     }
 
-    /// Connects without authenticating. The caller has the deadline.
+    /// Connects without authenticating. The caller is responsible for the timeout.
     ///
     /// # Errors
-    /// When there is no connection or the upgrade is refused.
+    /// Returns an error if the connection or the WebSocket upgrade fails.
     pub async fn connect_unauthenticated(dial: DialOptions) -> Result<Self, WireError> {
         let transport = dial.tls.connect(dial.node, dial.source).await;
         let transport = transport.map_err(WireError::NotConnected)?;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
             .write_buffer_size(WRITE_BUFFER_BYTES);
-        // The connection is made: what the address says of TLS does not matter any more.
+        // The stream already handles TLS, so the URI's scheme does not matter.
         let uri = format!("ws://{}/ws", dial.node);
         let (stream, _) = client_async_with_config(uri, transport, Some(config)).await?;
         Ok(Self { stream })
@@ -196,93 +198,95 @@ impl WsClient {
     /// Sends a JSON frame.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn send(&mut self, frame: &Value) -> Result<(), WireError> {
         Ok(self.stream.send(Message::text(frame.to_string())).await?)
     }
 
-    /// Sends a text that may be anything.
+    /// Sends a text frame without validating its content.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn send_text(&mut self, text: String) -> Result<(), WireError> {
         Ok(self.stream.send(Message::text(text)).await?)
     }
 
-    /// Takes a text that may be anything, to be written by [`Self::flush`] at the latest.
+    /// Buffers a text frame. Call [`Self::flush`] to make sure that it is sent.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn feed_text(&mut self, text: String) -> Result<(), WireError> {
         Ok(self.stream.feed(Message::text(text)).await?)
     }
 
-    /// Writes what was taken and not yet written.
+    /// Sends all buffered frames.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn flush(&mut self) -> Result<(), WireError> {
         Ok(self.stream.flush().await?)
     }
 
-    /// The next JSON frame; Pings are answered meanwhile. Safe to drop.
+    /// Receives and parses the next frame, replying to Pings while it waits. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// When the connection is gone or closed, or the frame is not as agreed.
+    /// Returns an error if the connection is closed or broken, or if the frame is malformed.
     pub async fn next(&mut self) -> Result<ServerFrame, WireError> {
         ServerFrame::parse(&self.next_text().await?)
     }
 
-    /// The next text frame as it is. Safe to drop.
+    /// Receives the next text frame without parsing it. This method is cancel safe.
     ///
     /// # Errors
-    /// When the connection is gone or closed.
+    /// Returns an error if the connection is closed or broken.
     pub async fn next_text(&mut self) -> Result<Utf8Bytes, WireError> {
         next_text(&mut self.stream).await
     }
 
-    /// Takes both directions apart. A Ping is then answered when the reader reads.
+    /// Splits the socket into a writer and a reader. Pongs are sent only while the reader is being
+    /// polled.
     pub fn split(self) -> (WsWriter, WsReader) {
         let (sink, stream) = self.stream.split();
         (WsWriter { sink }, WsReader { stream })
     }
 }
 
-/// The sending half.
+/// The sending half of a [`WsClient`].
 #[derive(Debug)]
 pub struct WsWriter {
     sink: SplitSink<WebSocketStream<BoxedStream>, Message>,
 }
 
 impl WsWriter {
-    /// As [`WsClient::feed_text`].
+    /// Buffers a text frame. Call [`Self::flush`] to make sure that it is sent.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn feed_text(&mut self, text: String) -> Result<(), WireError> {
         Ok(self.sink.feed(Message::text(text)).await?)
     }
 
-    /// As [`WsClient::flush`].
+    /// Sends all buffered frames.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Returns an error if the connection is closed or broken.
     pub async fn flush(&mut self) -> Result<(), WireError> {
         Ok(self.sink.flush().await?)
     }
 }
 
-/// The receiving half.
+/// The receiving half of a [`WsClient`].
 #[derive(Debug)]
 pub struct WsReader {
     stream: SplitStream<WebSocketStream<BoxedStream>>,
 }
 
 impl WsReader {
-    /// As [`WsClient::next_text`].
+    /// Receives the next text frame without parsing it. This method is cancel safe.
     ///
     /// # Errors
-    /// As [`WsClient::next_text`].
+    /// Returns an error if the connection is closed or broken.
     pub async fn next_text(&mut self) -> Result<Utf8Bytes, WireError> {
         next_text(&mut self.stream).await
     }
@@ -314,18 +318,18 @@ mod tests {
         let text = r#"{"type":"message","message_id":"m","sender_id":"a","recipient_id":"b",
             "content":"AA==","priority":"urgent","timestamp":1,"seq":9}"#;
         let Ok(ServerFrame::Message(message)) = ServerFrame::parse(text) else {
-            panic!("a message")
+            panic!("expected a message frame")
         };
         assert_eq!((message.seq, message.priority_level()), (9, Some(3)));
         let skipped = r#"{"type":"skipped","priority":2,"from":3,"to":4,"reason":"expired"}"#;
         let Ok(ServerFrame::Skipped { priority: 2, from: 3, to: 4 }) = ServerFrame::parse(skipped)
         else {
-            panic!("a range");
+            panic!("expected a skipped frame");
         };
         let Ok(ServerFrame::Accepted { message_id }) =
             ServerFrame::parse(r#"{"type":"accepted","message_id":"x"}"#)
         else {
-            panic!("accepted");
+            panic!("expected an accepted frame");
         };
         assert_eq!(message_id, "x");
     }

@@ -1,4 +1,5 @@
-//! What flows beside the queues: live streams between devices, and devices that are registered.
+//! Background workloads that run alongside the message queues: live streams and device
+//! registrations.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,14 +14,14 @@ use crate::{
     wire::{AckMode, Device, DialOptions, ServerFrame, WireError, WsClient, register},
 };
 
-/// Between two frames of a stream: a tenth of what speech takes.
+/// The interval between a stream's frames, which gives 10% of the frame rate of speech.
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a listener may hear nothing before it tries another node.
+/// The time without frames after which a receiver switches to another node.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Before the next node is tried.
+/// The backoff before connecting to the next node.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// One device that speaks, and one that hears it.
+/// A live stream from one device to another.
 #[derive(Clone, Debug)]
 pub(super) struct LiveStream {
     pub(super) process: u32,
@@ -33,7 +34,7 @@ pub(super) struct LiveStream {
 }
 
 impl LiveStream {
-    /// Speaks for ever, now at this node, now at that one.
+    /// Sends frames until canceled, switching to the next node after an error.
     pub(super) async fn run_sender(self) {
         let mut count = 0;
         for node_index in self.process as usize.. {
@@ -48,13 +49,13 @@ impl LiveStream {
         loop {
             *count += 1;
             let frame = MessageNumber(u64::from(self.process) << 32 | *count);
-            // Before it is sent: it may be heard before the call is back.
+            // Record the frame before sending it, because it may be received before `send` returns.
             let sent = Operation::SendLive { mailbox: self.mailbox, frame };
             self.recorder.record(self.process, Phase::Ok, sent);
             let frame = json!({"type": "audio_stream", "recipient_id": self.to.id,
                 "id": self.generator.message_id(frame), "data": self.generator.content(frame)});
             socket.send(&frame).await?;
-            // What comes meanwhile says that nobody listens, or is a Ping.
+            // Incoming frames are only Pings or notices that the recipient is offline.
             if let Ok(Err(error)) =
                 timeout(FRAME_INTERVAL, self.discard_incoming(&mut socket)).await
             {
@@ -69,7 +70,7 @@ impl LiveStream {
         }
     }
 
-    /// Hears for ever, now at this node, now at that one.
+    /// Receives frames until canceled, switching to the next node after an error or timeout.
     pub(super) async fn run_receiver(self) {
         for node_index in 1 + self.process as usize.. {
             let _result: Result<(), WireError> = self.receive_via(node_index).await;
@@ -102,7 +103,7 @@ impl LiveStream {
     }
 }
 
-/// Devices that are registered one after the other; each key is then tried at every node.
+/// Registers devices one at a time, and tries each new API key on every node.
 #[derive(Debug)]
 pub(super) struct RegistrationWorkload {
     pub(super) process: u32,
@@ -113,7 +114,7 @@ pub(super) struct RegistrationWorkload {
 }
 
 impl RegistrationWorkload {
-    /// Goes on for ever.
+    /// Registers devices until canceled.
     pub(super) async fn run(self) {
         for number in 0u32.. {
             self.register(number).await;
@@ -158,7 +159,7 @@ impl RegistrationWorkload {
     }
 }
 
-/// The id of the node with this address: they are counted from 1.
+/// Converts a zero-based node index to a node id, which starts at 1.
 fn node_id(node_index: usize) -> u16 {
-    u16::try_from(node_index + 1).expect("clusters are small")
+    u16::try_from(node_index + 1).expect("test clusters have only a few nodes")
 }

@@ -1,6 +1,8 @@
-//! Web users who write to radios that nobody has heard of. Each message is taken from what the account's plan has, and told
-//! to the radio's entity, which mostly lives in another shard; that one refuses it, and the account is given it back. So
-//! all accounts have in the end what they began with.
+//! Bank workload, which tests transfers between entities.
+//!
+//! Web users send messages to unknown radios. Each message debits the account's plan and goes to
+//! the radio's entity, which is usually in another shard. That entity rejects it, and the account
+//! is refunded. Every account must therefore end with its initial balance.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -17,21 +19,22 @@ use tokio_util::sync::CancellationToken;
 use super::web_user::{WebUser, terminal_error};
 use crate::history::{Balance, NEMESIS_PROCESS, Operation, Phase, Recorder};
 
-/// Gives all accounts a plan.
+/// The setting that gives every account a plan with 1,000 messages.
 pub(crate) const PLANS_SETTING: (&str, &str) =
     ("HELIOGRAPH_MESH__PLANS", "[{name=\"chaos\",messages=1000,api=true}]");
-/// Accounts that write at a time: they lie in some of the shards.
+/// The number of concurrently active accounts, which spread over several shards.
 const CONCURRENT_ACCOUNTS: u32 = 6;
-/// The most messages that one writes at once, each to another radio.
+/// The maximum number of messages in one request, each to a different radio.
 const MAX_UNITS: u32 = 8;
-/// Between two times that one writes.
+/// The interval between an account's requests.
 const SPEND_INTERVAL: Duration = Duration::from_secs(1);
-/// So often an account writes before another one takes its place: each keeps 10,000 messages.
+/// The number of requests after which an account is replaced, because each retains only 10,000
+/// messages.
 const ROUNDS_PER_ACCOUNT: u32 = 1_000;
-/// How long everything may take to come back once all is well.
+/// Maximum time for all refunds to arrive once the cluster is healthy.
 const REFUND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Some that write.
+/// The running clients of the bank workload.
 #[derive(Debug)]
 pub struct BankWorkload {
     recorder: Recorder,
@@ -40,7 +43,7 @@ pub struct BankWorkload {
 }
 
 impl BankWorkload {
-    /// Begins, at these nodes in turn.
+    /// Starts the workload, rotating requests through `nodes`.
     pub fn spawn(nodes: &[SocketAddr], recorder: &Recorder) -> Self {
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         for first in 0..CONCURRENT_ACCOUNTS {
@@ -49,11 +52,11 @@ impl BankWorkload {
         Self { recorder: recorder.clone(), stop, tasks }
     }
 
-    /// Ends. Where the cluster `is_whole` it takes down what all accounts have, each once it has everything back, or
-    /// after a while.
+    /// Stops the workload. If the cluster is healthy, records each account's balance once it has
+    /// settled or a timeout has passed.
     ///
     /// # Errors
-    /// When no node tells.
+    /// Returns an error if a client task failed or a balance cannot be read.
     pub async fn finish(mut self, is_healthy: bool) -> Result<()> {
         if !is_healthy {
             return Ok(());
@@ -61,7 +64,7 @@ impl BankWorkload {
         self.stop.cancel();
         let mut accounts = Vec::new();
         while let Some(result) = self.tasks.join_next().await {
-            accounts.extend(result.context("whoever writes to radios failed")??);
+            accounts.extend(result.context("a bank workload task failed")??);
         }
         let deadline = Instant::now() + REFUND_TIMEOUT;
         for (account, user) in accounts {
@@ -109,10 +112,11 @@ async fn spend(
     Ok(accounts)
 }
 
-/// Writes so many messages, all or none, until that is answered: their ids make it safe to repeat.
+/// Sends `units` messages in one atomic request, retrying until it completes. The message ids make
+/// retries idempotent.
 async fn send_batch(user: &WebUser, round: u32, units: u32) -> Result<()> {
     let message = |unit| {
-        // 0 to 3 and the highest are not one node's.
+        // Avoid node numbers 0 to 3 and the highest number, which are reserved.
         let radio = rand::rng().random_range(1 << 16..1_u32 << 31);
         json!({ "target_node_id": format!("!{radio:08x}"), "message_id": format!("{round}-{unit}"), "text": "?" })
     };
@@ -121,18 +125,22 @@ async fn send_batch(user: &WebUser, round: u32, units: u32) -> Result<()> {
     user.call(round as usize, Method::POST, "messages/bulk", Some(&body)).await.map(drop)
 }
 
-/// What an account has.
+/// Reads an account's balance.
 async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
     let subscription = user.get("billing/subscription").await?;
-    let number =
-        |value: &Value| value.as_u64().with_context(|| format!("no number in {subscription}"));
+    let number = |value: &Value| {
+        value
+            .as_u64()
+            .with_context(|| format!("the subscription lacks a message count: {subscription}"))
+    };
     let (initial, remaining) =
         (number(&subscription["plan"]["messages"])?, number(&subscription["messages_left"])?);
-    // Each message changes once when it is taken, and once when it comes back.
+    // Each message counts as one change when it is debited and another when it is refunded.
     let (mut debited, mut changes) = (0, 0);
     loop {
         let page = user.get(&format!("messages/changes?after={changes}")).await?;
-        let messages = page["messages"].as_array().context("a page has messages")?;
+        let messages =
+            page["messages"].as_array().context("the page of changes has no `messages` array")?;
         if messages.is_empty() {
             return Ok(Balance {
                 account,
@@ -143,6 +151,6 @@ async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
             });
         }
         debited += messages.len() as u64;
-        changes = page["after"].as_u64().context("a page has an end")?;
+        changes = page["after"].as_u64().context("the page of changes has no `after` cursor")?;
     }
 }

@@ -1,4 +1,4 @@
-//! What is sent.
+//! Generates the ids, content and priorities of workload messages.
 
 use std::ops::RangeInclusive;
 
@@ -7,47 +7,47 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
 
 use crate::history::MessageNumber;
 
-/// The shortest content, in bytes: what a sealed "yes" has.
+/// The minimum content size in bytes, which is that of an encrypted one-word message.
 const MIN_CONTENT_BYTES: usize = 32;
-/// The longest content, in bytes: a long text.
+/// The maximum content size of an ordinary message in bytes, which is that of a long text.
 const MAX_CONTENT_BYTES: usize = 700;
 
-/// One content in so many is too large for a row of the cluster: a picture.
+/// One in this many messages is large enough to be stored as a blob, like a photo.
 const MESSAGES_PER_BLOB: u32 = 40;
-/// Their lengths, in bytes.
+/// The range of content sizes for blob messages, in bytes.
 const BLOB_BYTES: RangeInclusive<usize> = 64 * 1024..=256 * 1024;
 
-/// Makes the ids and contents of a run's messages; both follow from the message's number.
+/// Derives each message's id and content from its number.
 #[derive(Clone, Debug)]
 pub struct MessageGenerator {
     run_id: String,
 }
 
 impl MessageGenerator {
-    /// The letters of the run with this number.
+    /// Creates the generator for the run with the given id.
     pub fn new(run_id: u32) -> Self {
         Self { run_id: format!("{run_id:08x}") }
     }
 
-    /// The device id of a client of this run.
+    /// Returns the device id of one of this run's clients.
     pub fn device_id(&self, role: &str, number: u32) -> String {
         format!("{role}-{number}-{}", self.run_id)
     }
 
-    /// The `message_id` of a message.
+    /// Returns the `message_id` of a message.
     pub fn message_id(&self, message: MessageNumber) -> String {
         format!("{}-{:x}", self.run_id, message.0)
     }
 
-    /// The message with this id, if it can be one of this run.
+    /// Returns the message number in `id`, or `None` if the id is not from this run.
     pub fn parse_id(&self, id: &str) -> Option<MessageNumber> {
         let hex = id.strip_prefix(self.run_id.as_str())?.strip_prefix('-')?;
         let number = MessageNumber(u64::from_str_radix(hex, 16).ok()?);
-        // Only the one spelling that was sent.
+        // Accept only the exact spelling that was sent, for example without leading zeros.
         (self.message_id(number) == id).then_some(number)
     }
 
-    /// The content of a message, Base64.
+    /// Returns the Base64-encoded content of a message.
     pub fn content(&self, message: MessageNumber) -> String {
         let mut rng = SmallRng::seed_from_u64(message.0);
         let lengths = match is_blob(message) {
@@ -59,12 +59,12 @@ impl MessageGenerator {
         BASE64.encode(bytes)
     }
 
-    /// A message of nobody's whose content is a picture.
+    /// Returns a message number whose content is large enough to be stored as a blob.
     pub fn blob_message(number: u32) -> MessageNumber {
         MessageNumber(u64::from(number) << 32 | u64::from(MESSAGES_PER_BLOB - 1))
     }
 
-    /// The priority of a message: most are normal, some of each other kind.
+    /// Returns the priority of a message. Most are normal, but every level occurs.
     pub fn priority(&self, message: MessageNumber) -> u8 {
         match message.0 % 10 {
             0 => 0,
@@ -75,8 +75,8 @@ impl MessageGenerator {
     }
 }
 
-/// Never the first ones of a sender: a cluster that was just formed takes large contents once its nodes have
-/// told each other that they know how.
+/// Returns `true` if the message has blob-sized content. A sender's first messages never do,
+/// because a new cluster accepts blobs only after all nodes have announced support.
 fn is_blob(message: MessageNumber) -> bool {
     let count = message.0 as u32;
     count % MESSAGES_PER_BLOB == MESSAGES_PER_BLOB - 1

@@ -1,6 +1,8 @@
-//! Invitations that an operator makes while things break. Each is an entity that tells the list of all, which
-//! mostly lives in another shard, that it is there and when it is over: what one shard tells another must
-//! arrive, once and in order.
+//! Invitation workload, which tests messages between entities.
+//!
+//! An operator creates invitations during the faults. Each is an entity that notifies the
+//! invitation list, usually in another shard, when it is created and when it expires. These
+//! notifications must arrive exactly once and in order.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -19,31 +21,32 @@ use crate::{
     wire::WireError,
 };
 
-/// Between two invitations.
+/// The interval between invitations.
 const INVITE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long one call may take.
+/// The timeout of one admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an invitation is good that is to be over in the end, in seconds.
+/// The lifetime in seconds of an invitation that should expire before the run ends.
 const SHORT_TTL_SECONDS: u64 = 3;
-/// The same of one that stays.
+/// The lifetime in seconds of an invitation that should outlive the run.
 const LONG_TTL_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// How many stay: the list shows 1,000.
+/// The maximum number of long-lived invitations. The list returns at most 1,000 entries.
 const MAX_LONG_LIVED: u32 = 400;
-/// How long the list may take to hear of everything once all is well.
+/// Maximum time for the list to converge once the cluster is healthy.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Somebody who invites.
+/// The running client of the invitation workload.
 #[derive(Debug)]
 pub struct InvitationWorkload {
     admins: Vec<SocketAddr>,
     recorder: Recorder,
     stop: CancellationToken,
-    /// What the list must say in the end, and whether it stays there.
+    /// The client task. It returns, for each invitation with a known result, whether it must be
+    /// listed at the end.
     task: JoinHandle<BTreeMap<u32, bool>>,
 }
 
 impl InvitationWorkload {
-    /// Begins, at these admin ports in turn.
+    /// Starts the workload, rotating requests through the admin addresses.
     pub fn spawn(admins: &[SocketAddr], recorder: &Recorder) -> Self {
         let (admins, recorder) = (admins.to_vec(), recorder.clone());
         let stop = CancellationToken::new();
@@ -51,14 +54,14 @@ impl InvitationWorkload {
         Self { admins, recorder, stop, task }
     }
 
-    /// Ends. Where the cluster `is_whole` it takes down what the list says once that has heard of everything,
-    /// or after a while.
+    /// Stops the workload. If the cluster is healthy, records the invitation list once it has
+    /// converged or a timeout has passed.
     ///
     /// # Errors
-    /// When no node tells.
+    /// Returns an error if the client task failed or no node returns the list.
     pub async fn finish(self, is_healthy: bool) -> Result<()> {
         self.stop.cancel();
-        let expected = self.task.await.context("whoever invites failed")?;
+        let expected = self.task.await.context("the invitation workload task failed")?;
         if !is_healthy {
             return Ok(());
         }
@@ -77,7 +80,7 @@ impl InvitationWorkload {
                     return Ok(());
                 }
                 None if Instant::now() >= deadline + REQUEST_TIMEOUT => {
-                    bail!("nobody lists invitations")
+                    bail!("no node returned the list of invitations")
                 }
                 _ => sleep(INVITE_INTERVAL).await,
             }
@@ -107,7 +110,7 @@ async fn create_invitations(
             Err(WireError::NotConnected(_)) => Phase::Fail,
             _ => Phase::Unknown,
         };
-        // One that ends is gone at last, whatever was answered.
+        // A short-lived invitation must be gone at the end, whatever the outcome of its request.
         if phase == Phase::Ok || !outlives_run {
             expected.insert(invitation, outlives_run);
         }
@@ -116,7 +119,7 @@ async fn create_invitations(
     expected
 }
 
-/// What the list says; none where the node does not tell.
+/// Returns the listed invitation numbers, or `None` if the request fails.
 async fn list_invitations(admin: SocketAddr) -> Option<Vec<u32>> {
     let reply = admin_client(admin).get("/admin/v1/invitations", REQUEST_TIMEOUT).await.ok()?;
     let invitations = reply.body["invitations"].as_array()?;

@@ -1,14 +1,14 @@
-//! Senders and recipients that move between nodes and write down what they see.
+//! Workloads for fault tests: clients that switch between nodes and record their operations.
 //!
-//! * [`generator`]: what is sent; every message of a run is unique and can be told from its id.
-//! * [`sender`]: one message at a time, repeated with the same id until it is accepted.
-//! * [`recipient`]: over WebSocket with explicit acknowledgement, over WebSocket as a stock client
-//!   that only answers Pings, or by REST polling.
-//! * [`sdk`]: sending and reading with the product's own client.
-//! * [`background`]: live streams and registrations, beside the queues.
-//! * [`invitations`]: entities that tell each other something, by the operators' port.
-//! * [`web_user`], [`bank`]: sums that go from entity to entity and back.
-//! * [`queue`]: a run of many of them.
+//! * `queue` runs the main workload of senders and recipients.
+//! * `generator` derives each message's unique id and content from its number.
+//! * `sender` sends one message at a time, and retries with the same id until it is accepted.
+//! * `recipient` reads over WebSocket, with explicit or Pong acknowledgements, or by REST polling.
+//! * `sdk` sends and reads with Heliograph's client library.
+//! * `progress` tracks accepted messages that have not been delivered yet.
+//! * `background` runs live streams and device registrations.
+//! * `invitations` tests messages between entities through the admin API.
+//! * `bank` tests transfers between entities, using the clients in `web_user`.
 
 mod background;
 mod bank;

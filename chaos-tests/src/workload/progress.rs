@@ -1,4 +1,4 @@
-//! How far a run is: what was accepted and is not yet seen.
+//! Tracks the messages that have been accepted but not yet delivered.
 
 use std::{
     collections::HashSet,
@@ -15,7 +15,7 @@ use tokio::{
 
 use crate::history::MessageNumber;
 
-/// Shared by all clients of a run.
+/// The progress of a workload, shared by all of its clients.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     state: Mutex<State>,
@@ -26,23 +26,23 @@ pub(super) struct Progress {
 struct State {
     accepted: u64,
     delivered: HashSet<MessageNumber>,
-    /// Accepted and not seen.
+    /// Messages that were accepted but have not been delivered.
     undelivered: HashSet<MessageNumber>,
-    /// Answers that a correct relay never gives to a correct client.
+    /// Rejections of valid requests, which a correct relay never returns.
     rejections: Vec<String>,
     resumed: ResumeCounts,
 }
 
-/// How often connections of the product's own client went on at another node.
+/// Counts how often the client library resumed a connection on another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResumeCounts {
-    /// By the ticket their former node gave them.
+    /// Resumptions with a ticket issued by the previous node.
     pub by_ticket: u64,
-    /// By their API key.
+    /// Resumptions with the API key.
     pub by_key: u64,
 }
 
-/// How many refusals are kept in full.
+/// The maximum number of rejections that are recorded.
 const MAX_RECORDED_REJECTIONS: usize = 20;
 
 impl Progress {
@@ -68,7 +68,7 @@ impl Progress {
         });
     }
 
-    /// Returns whether the recipient has seen the message.
+    /// Returns `true` if the recipient has received the message.
     pub(super) fn is_delivered(&self, message: MessageNumber) -> bool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).delivered.contains(&message)
     }
@@ -104,7 +104,7 @@ impl Progress {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).undelivered.len()
     }
 
-    /// Waits until `count` messages more than now are accepted.
+    /// Waits until `count` more messages have been accepted.
     pub(super) async fn wait_for_accepted(&self, count: u64, timeout: Duration) -> Result<()> {
         let goal = self.accepted_total() + count;
         let deadline = Instant::now() + timeout;
@@ -118,15 +118,15 @@ impl Progress {
             }
             if timeout_at(deadline, changed).await.is_err() {
                 bail!(
-                    "{} of {count} messages accepted within {timeout:?}",
+                    "only {} of {count} messages were accepted within {timeout:?}",
                     accepted + count - goal
                 );
             }
         }
     }
 
-    /// Waits until everything accepted was seen, or until nothing missing has arrived for
-    /// `patience`; the answer is how much is missing. What it means is the checker's business.
+    /// Waits until all accepted messages are delivered, or until none has arrived for
+    /// `idle_timeout`. Returns the number still undelivered, which the checker evaluates.
     pub(super) async fn wait_until_drained(&self, idle_timeout: Duration) -> usize {
         let mut min_undelivered = usize::MAX;
         let mut deadline = Instant::now() + idle_timeout;
@@ -136,7 +136,7 @@ impl Progress {
             changed.as_mut().enable();
             let undelivered = self.undelivered_count();
             if undelivered < min_undelivered {
-                // What is seen again is no progress.
+                // Only a new delivery extends the deadline. Redeliveries do not.
                 min_undelivered = undelivered;
                 deadline = Instant::now() + idle_timeout;
             }
@@ -180,7 +180,7 @@ mod tests {
         };
         tokio::select! {
             undelivered = progress.wait_until_drained(Duration::from_millis(20)) => assert_eq!(undelivered, 1),
-            () = redeliver => unreachable!("it goes on for ever"),
+            () = redeliver => unreachable!("the redelivery loop never ends"),
         }
     }
 

@@ -1,4 +1,5 @@
-//! A run: mailboxes, senders, recipients of every manner, until told to stop; then the drain.
+//! The main workload. Senders and recipients of every mode run until they are stopped, and then the
+//! mailboxes are drained.
 
 use std::{net::SocketAddr, ops::Range, sync::Arc, time::Duration};
 
@@ -24,50 +25,51 @@ use crate::{
     wire::{Device, RestClient, WireError, register_with_secret},
 };
 
-/// How long registering a device may take, with all repetitions.
+/// Maximum time to register a device, including retries.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one call of the run itself may take.
+/// The timeout of one setup request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of the first live stream, where no mailbox has one.
+/// The mailbox number of the first live stream, well above those of the real mailboxes.
 const FIRST_STREAM_MAILBOX: u32 = 1_000_000;
-/// How long nothing may arrive during the drain before it is over: longer than an election and
-/// the recipients' patience with a dead socket.
+/// The time without new deliveries after which the drain ends. It exceeds an election plus a
+/// recipient's idle timeout.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long acknowledgements may take to reach the mailbox after everything was seen. The slowest
-/// are a stock client's, which wait for the server's Ping.
+/// Maximum time for acknowledgements to take effect after the drain. Pong acknowledgements are the
+/// slowest, because they wait for the server's Ping.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at a mailbox that is not empty yet.
+/// The interval between setup retries and between reads of a mailbox that is not yet empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A sender of an overload sends as fast as it is answered.
+/// The send interval during an overload. It is so short that only response time limits the rate.
 const OVERLOAD_SEND_INTERVAL: Duration = Duration::from_millis(1);
-/// Transports, in turn.
+/// The send modes, assigned to senders round-robin.
 const TRANSPORTS: [SendMode; 3] = [SendMode::Rest, SendMode::WebSocket, SendMode::Sdk];
-/// Manners, in turn.
+/// The receive modes, assigned to mailboxes round-robin.
 const RECEIVE_MODES: [ReceiveMode; 4] =
     [ReceiveMode::ExplicitAck, ReceiveMode::Polling, ReceiveMode::PongAck, ReceiveMode::Sdk];
 
-/// How big a run is.
+/// The size and pace of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkloadConfig {
-    /// How many mailboxes; each manner of receiving takes every fourth.
+    /// The number of mailboxes, divided evenly among the 4 receive modes.
     pub mailboxes: u32,
-    /// How many senders write to each; of all senders, each transport takes every third.
+    /// The number of senders per mailbox. Senders are divided evenly among the 3 send modes.
     pub senders: u32,
-    /// A sender sends not more often than this.
+    /// The minimum interval between a sender's messages.
     pub send_interval: Duration,
-    /// After how many messages a client moves to the next node.
+    /// The number of messages after which a client switches to the next node.
     pub messages_per_node: u32,
-    /// How many live streams flow beside.
+    /// The number of background live streams.
     pub streams: u32,
-    /// How many devices are registered a second beside.
+    /// The number of background device registrations per second.
     pub registrations: u32,
-    /// How many pictures wait all the time for devices that never come: pieces on the nodes' disks that stay.
+    /// The number of large messages sent to devices that never read them, so that blob chunks stay
+    /// on disk.
     pub parked_blobs: u32,
 }
 
 impl WorkloadConfig {
-    /// What an unoptimised cluster on a busy machine carries with ease: 12 mailboxes over the
-    /// shards, 24 senders at a message a second.
+    /// Returns a workload that a debug build on a busy machine handles easily: 12 mailboxes and 24
+    /// senders, each at 1 message per second.
     pub const fn light() -> Self {
         Self {
             mailboxes: 12,
@@ -81,20 +83,20 @@ impl WorkloadConfig {
     }
 }
 
-/// What a finished run tells beside its history.
+/// The totals of a finished workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadReport {
-    /// How many messages were accepted.
+    /// The number of accepted messages.
     pub accepted: u64,
-    /// How many of them were not seen when the drain was given up.
+    /// The number of accepted messages that were still undelivered when the drain ended.
     pub missing: usize,
-    /// Answers that a correct relay never gives to a correct client.
+    /// Rejections of valid requests, which a correct relay never returns.
     pub rejections: Vec<String>,
-    /// How often connections went on at another node.
+    /// The number of connections that were resumed on another node.
     pub resumed: ResumeCounts,
 }
 
-/// A run that goes on.
+/// A running workload of senders and recipients.
 #[derive(Debug)]
 pub struct Workload {
     nodes: Vec<SocketAddr>,
@@ -104,24 +106,24 @@ pub struct Workload {
     senders: JoinSet<()>,
     unstarted_recipients: Vec<Recipient>,
     recipients: JoinSet<()>,
-    /// What flows beside the queues.
+    /// The live stream and registration tasks.
     background: JoinSet<()>,
-    /// Senders of an overload.
+    /// The additional senders of an overload fault.
     overload: JoinSet<()>,
     stop_senders: CancellationToken,
     stop_overload: CancellationToken,
     stop_recipients: CancellationToken,
     generator: MessageGenerator,
     config: WorkloadConfig,
-    /// The number of the next client; 0 is whoever inflicts faults.
+    /// The process number of the next client. Process 0 is the nemesis.
     next_process: u32,
 }
 
 impl Workload {
-    /// Registers the devices and starts the senders at `nodes`; nobody reads yet.
+    /// Registers the devices and starts the senders. Recipients are not started yet.
     ///
     /// # Errors
-    /// When a device cannot be registered.
+    /// Returns an error if a device cannot be registered.
     pub async fn start(
         nodes: &[SocketAddr],
         config: WorkloadConfig,
@@ -145,7 +147,7 @@ impl Workload {
             next_process: 1,
         };
         let read_ids = Arc::new(ReadIdAllocator::default());
-        // At once: on disks that take their time each takes a second.
+        // Register concurrently, because each registration takes about 1 s on slow disks.
         let owners = workload.register_devices("to", 0..config.mailboxes).await?;
         let mut senders =
             workload.register_senders(config.mailboxes * config.senders).await?.into_iter();
@@ -183,14 +185,15 @@ impl Workload {
         }
     }
 
-    /// How many messages were accepted so far.
+    /// Returns the number of messages accepted so far.
     pub fn accepted(&self) -> u64 {
         self.progress.accepted_total()
     }
 
-    /// Sends a picture to a device that never comes.
+    /// Sends a large message to a device that never reads it, so that its blob stays stored.
     async fn park_blob(&self, number: u32) -> Result<()> {
-        let (_, sender) = self.mailboxes.first().context("nobody has a picture")?;
+        let (_, sender) =
+            self.mailboxes.first().context("sending a blob requires at least one mailbox")?;
         let device = self.register_device("album", number).await?;
         let message = MessageGenerator::blob_message(number);
         let body = json!({
@@ -201,17 +204,17 @@ impl Workload {
         let mut rest = sender.rest_client(self.nodes[0]);
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {
-            // A cluster that was just formed takes none yet.
+            // Retry, because a new cluster does not accept blobs immediately.
             let response = rest.post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await;
             if matches!(&response, Ok(reply) if reply.status == StatusCode::ACCEPTED) {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "a picture is not accepted: {response:?}");
+            ensure!(Instant::now() < deadline, "a large message was not accepted: {response:?}");
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Lets devices send each other live frames.
+    /// Starts `count` live streams, each between two new devices.
     async fn start_streams(&mut self, count: u32) -> Result<()> {
         for number in 0..count {
             let process = self.allocate_process();
@@ -239,7 +242,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Lets devices be registered, so many a second.
+    /// Starts registering devices in the background at the given rate.
     fn start_registrations(&mut self, per_second: u32) {
         if per_second == 0 {
             return;
@@ -257,12 +260,12 @@ impl Workload {
         });
     }
 
-    /// The mailboxes' owners.
+    /// Returns each mailbox with the device that owns it.
     pub fn mailboxes(&self) -> &[(MailboxNumber, Device)] {
         &self.mailboxes
     }
 
-    /// Who sends to a mailbox, as a client of its own.
+    /// Creates a sender that writes to `mailbox` from its own device.
     fn new_sender(
         &mut self,
         (process, device): (u32, Device),
@@ -290,10 +293,10 @@ impl Workload {
         self.next_process - 1
     }
 
-    /// Lets so many senders more send, without a pause between messages.
+    /// Starts additional senders that send as fast as they can.
     ///
     /// # Errors
-    /// When a device cannot be registered.
+    /// Returns an error if a device cannot be registered.
     pub async fn overload(&mut self, senders: u32) -> Result<()> {
         self.stop_overload = CancellationToken::new();
         for (i, client) in self.register_senders(senders).await?.into_iter().enumerate() {
@@ -304,19 +307,20 @@ impl Workload {
         Ok(())
     }
 
-    /// Ends what [`Self::overload`] began; what is under way is seen through.
+    /// Stops the senders started by [`Self::overload`], and waits for their in-flight sends to
+    /// complete.
     ///
     /// # Errors
-    /// When a sender failed.
+    /// Returns an error if a sender task failed.
     pub async fn end_overload(&mut self) -> Result<()> {
         self.stop_overload.cancel();
         while let Some(result) = self.overload.join_next().await {
-            result.context("a sender failed")?;
+            result.context("a sender task failed")?;
         }
         Ok(())
     }
 
-    /// Devices of so many clients that send, each under its client's number.
+    /// Registers `count` sending devices and returns each with its process number.
     async fn register_senders(&mut self, count: u32) -> Result<Vec<(u32, Device)>> {
         let first = self.next_process;
         self.next_process += count;
@@ -345,63 +349,64 @@ impl Workload {
             {
                 Ok(device) => return Ok(device),
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(error).context("a device could not be registered");
+                    return Err(error).context("cannot register a device");
                 }
                 Err(
                     WireError::UnexpectedResponse { status: 503 | 429, .. } | WireError::Timeout,
                 ) => {}
-                // A node that is not there.
+                // The node is down, so try the next one.
                 Err(WireError::NotConnected(_)) => node_index += 1,
-                Err(error) => return Err(error).context("a device could not be registered"),
+                Err(error) => return Err(error).context("cannot register a device"),
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until `count` messages more are accepted.
+    /// Waits until `count` more messages have been accepted.
     ///
     /// # Errors
-    /// When that takes longer than `deadline`, or a client of the run has failed.
+    /// Returns an error if that takes longer than `timeout`, or if a client task has ended.
     pub async fn wait_for_accepted(&mut self, count: u64, timeout: Duration) -> Result<()> {
         self.progress.wait_for_accepted(count, timeout).await?;
         match self.senders.try_join_next().or_else(|| self.recipients.try_join_next()) {
             None => Ok(()),
             Some(result) => {
-                result.context("a client of the run failed")?;
-                bail!("a client of the run ended before it was told to")
+                result.context("a workload client task failed")?;
+                bail!("a workload client exited before it was stopped")
             }
         }
     }
 
-    /// Stops sending; what is under way is seen through.
+    /// Stops all senders and waits for their in-flight sends to complete.
     ///
     /// # Errors
-    /// When a sender failed.
+    /// Returns an error if a client task failed.
     pub async fn stop_sending(&mut self) -> Result<()> {
         self.end_overload().await?;
         self.stop_senders.cancel();
         while let Some(result) = self.senders.join_next().await {
-            result.context("a sender failed")?;
+            result.context("a sender task failed")?;
         }
         while let Some(result) = self.background.join_next().await {
-            result.context("a client of the run failed")?;
+            result.context("a workload client task failed")?;
         }
         Ok(())
     }
 
-    /// Stops sending, waits until everything accepted was seen and acknowledged, and takes down
-    /// what is left in the mailboxes.
+    /// Stops the senders, waits until all accepted messages are delivered and acknowledged, and
+    /// records a final read of each mailbox.
     ///
     /// # Errors
-    /// When a client of the run failed, or a mailbox cannot be read at all.
+    /// Returns an error if a client task failed or a mailbox cannot be read.
     pub async fn finish(self) -> Result<WorkloadReport> {
         self.finish_with_timeout(DRAIN_TIMEOUT).await
     }
 
-    /// As [`Self::finish`], giving up when nothing has arrived for `patience`.
+    /// Finishes the workload like [`Self::finish`], but ends the drain once no message has arrived
+    /// for `drain_timeout`.
     ///
     /// # Errors
-    /// As [`Self::finish`].
+    /// Returns an error if a client task failed or a mailbox cannot be read.
     pub async fn finish_with_timeout(mut self, drain_timeout: Duration) -> Result<WorkloadReport> {
         self.start_recipients();
         self.stop_sending().await?;
@@ -414,7 +419,7 @@ impl Workload {
         }
         self.stop_recipients.cancel();
         while let Some(result) = self.recipients.join_next().await {
-            result.context("a recipient failed")?;
+            result.context("a recipient task failed")?;
         }
         let rejections = self.progress.rejections();
         let resumed = self.progress.resume_counts();
@@ -426,8 +431,8 @@ impl Workload {
         })
     }
 
-    /// How much is pending in a mailbox when it is empty or the deadline has passed. Asks the
-    /// nodes in turn: each must answer for every mailbox.
+    /// Polls a mailbox until it is empty or the deadline passes, and returns the number of pending
+    /// messages. Rotates through the nodes, because each must serve every mailbox.
     async fn final_read(&self, device: &Device, index: usize, deadline: Instant) -> Result<u64> {
         let mut node_index = index;
         loop {
@@ -436,7 +441,7 @@ impl Workload {
                 Ok(messages) if messages.is_empty() => return Ok(0),
                 Ok(messages) if Instant::now() >= deadline => return Ok(messages.len() as u64),
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(error).context("a mailbox cannot be read");
+                    return Err(error).context("the final read of a mailbox failed");
                 }
                 _ => {}
             }

@@ -1,4 +1,4 @@
-//! A recipient: reads its mailbox, now at this node, now at that one.
+//! A recipient that reads its mailbox and regularly switches between nodes.
 
 use std::{
     net::SocketAddr,
@@ -23,40 +23,41 @@ use crate::{
     },
 };
 
-/// How long connecting, or an answer, may take.
+/// The timeout for connecting or for one request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a poll waits for a message at the server.
+/// The long-poll wait time, in seconds.
 const POLL_WAIT_SECONDS: u64 = 2;
-/// How many messages a poll takes.
+/// The maximum number of messages per poll.
 const POLL_LIMIT: usize = 100;
-/// How long a burst may pause before it is acknowledged.
+/// The time without a new message after which pending acknowledgements are sent.
 pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
-/// How many messages are acknowledged at once at most.
+/// The maximum number of messages in one acknowledgement.
 const MAX_ACK_BATCH: u32 = 16;
-/// How long a socket may be silent before the recipient tries another node: a stock client's
-/// patience with a half-open connection.
+/// The time without frames after which a recipient switches nodes, as a stock client does on a
+/// half-open connection.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Before the next node is tried.
+/// The backoff before connecting to the next node.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(30);
 /// The interval at which a stock client acknowledges its retained messages. It is long enough for
 /// faults to hit retained messages, and short enough not to delay the end of a run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How a recipient reads and acknowledges.
+/// The way in which a recipient reads and acknowledges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiveMode {
-    /// WebSocket, `ack` frames.
+    /// Reads over WebSocket and acknowledges with `ack` frames.
     ExplicitAck,
-    /// WebSocket, a stock client that only answers Pings, and acknowledges retained messages over
-    /// REST.
+    /// Reads over WebSocket like a stock client, which only replies to Pings. Acknowledges retained
+    /// messages over REST.
     PongAck,
-    /// REST: receive, acknowledge, again.
+    /// Polls and acknowledges over REST.
     Polling,
-    /// WebSocket with the product's own client, which acknowledges by number.
+    /// Reads over WebSocket with Heliograph's client library, which acknowledges by sequence
+    /// number.
     Sdk,
 }
 
-/// Numbers the readings of a run.
+/// Allocates a unique id for each read in a run.
 #[derive(Debug, Default)]
 pub(super) struct ReadIdAllocator(AtomicU64);
 
@@ -66,7 +67,7 @@ impl ReadIdAllocator {
     }
 }
 
-/// A recipient and all it needs.
+/// A client that reads one mailbox and records its deliveries.
 #[derive(Debug)]
 pub(super) struct Recipient {
     pub(super) process: u32,
@@ -82,7 +83,7 @@ pub(super) struct Recipient {
 }
 
 impl Recipient {
-    /// Reads until told to stop.
+    /// Reads the mailbox until `stop` is canceled.
     pub(super) async fn run(self, stop: CancellationToken) {
         if self.mode == ReceiveMode::PongAck {
             tokio::join!(self.read_loop(&stop), stop.run_until_cancelled(self.sweep_retained()));
@@ -121,8 +122,8 @@ impl Recipient {
         for node_index in start.. {
             let node = self.nodes[node_index % self.nodes.len()];
             let session = async {
-                // Whatever ends a reading, the next node is tried; what was lost by it, or came
-                // twice, is the checker's business.
+                // Try the next node however the read ends. The checkers detect any lost or
+                // duplicated messages.
                 let _result: Result<(), WireError> = match self.mode {
                     ReceiveMode::Polling => self.poll(node).await,
                     ReceiveMode::ExplicitAck => self.receive_ws(node, AckMode::Explicit).await,
@@ -139,8 +140,8 @@ impl Recipient {
         }
     }
 
-    /// After how many messages it acknowledges: before it moves on, so that a backlog shrinks however
-    /// long it is and however restless the recipient.
+    /// Returns the number of messages per acknowledgement. It is small enough that the recipient
+    /// acknowledges before switching nodes, so a backlog always shrinks.
     pub(super) fn ack_batch_size(&self) -> usize {
         (self.messages_per_node / 2).clamp(1, MAX_ACK_BATCH) as usize
     }
@@ -180,7 +181,7 @@ impl Recipient {
                 }
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // Everything before the pause was answered for by Pongs.
+                // Pongs have already confirmed everything received before this pause.
                 Err(_) if mode == AckMode::Pong && should_switch => return Ok(()),
                 Err(_) if unacknowledged.is_empty() => return Err(WireError::Timeout),
                 Err(_) => {
@@ -192,7 +193,8 @@ impl Recipient {
                 self.acknowledge_ws(&mut socket, &mut unacknowledged).await?;
             }
             if received >= self.messages_per_node && mode == AckMode::Explicit {
-                // Away in the middle of things: what is not acknowledged comes again elsewhere.
+                // Disconnect abruptly on purpose. The next node must redeliver any unacknowledged
+                // messages.
                 return Ok(());
             }
         }
@@ -204,7 +206,8 @@ impl Recipient {
         ids: &mut Vec<String>,
     ) -> Result<(), WireError> {
         let messages = ids.iter().filter_map(|id| self.generator.parse_id(id)).collect();
-        // There is no answer to the frame: the operation stays open.
+        // The server does not confirm `ack` frames, so the operation never completes in the
+        // history.
         let operation = Operation::Acknowledge { mailbox: self.mailbox, messages };
         self.recorder.record(self.process, Phase::Invoke, operation);
         let frame = json!({"type": "ack", "message_ids": std::mem::take(ids)});
@@ -256,7 +259,8 @@ impl Recipient {
         let delivery = Operation::Deliver {
             mailbox: self.mailbox,
             read_id,
-            // A priority that is none is as wrong as can be: the checker finds it misdelivered.
+            // Record an invalid priority as an impossible level, so that the checker reports a
+            // misdelivery.
             priority: received.priority_level().unwrap_or(u8::MAX),
             seq: received.seq,
             message,
@@ -287,7 +291,7 @@ impl Recipient {
     fn record_rejection(&self, error: &WireError) {
         if let WireError::UnexpectedResponse { status, body } = error {
             let is_rejection = (400..500).contains(status) && *status != 429;
-            // An authentication that could not be checked for want of a quorum is no refusal.
+            // An authentication that failed for lack of a quorum does not count as a rejection.
             if is_rejection || body["type"] == "auth_error" && body["code"] != "unavailable" {
                 self.progress.record_rejection(format!("read: {status} {body}"));
             }
@@ -295,7 +299,7 @@ impl Recipient {
     }
 }
 
-/// What is pending in a mailbox, over REST.
+/// Fetches a mailbox's pending messages over REST.
 pub(super) async fn fetch_pending(
     rest: &mut RestClient,
     device: &str,

@@ -1,4 +1,4 @@
-//! Sending and reading with the product's own client, as an application would.
+//! Sends and receives with Heliograph's client library, as an application would.
 
 use std::net::SocketAddr;
 
@@ -23,13 +23,14 @@ use crate::{
 fn new_client(node: SocketAddr, key: &str) -> Client {
     let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::default() };
     let client = Client::new(&format!("http://{node}"), &config);
-    client.expect("an address makes a URL").with_key(ApiKey::from_text(key))
+    client.expect("a socket address forms a valid URL").with_key(ApiKey::from_text(key))
 }
 
 impl Sender {
-    /// Sends a message, first to the node at `at`, until it is accepted.
+    /// Sends a message until it is accepted, starting with the node at `node_index`.
     ///
-    /// Returns `None` if a node's clock is too far off. The client library does not adapt to that.
+    /// Returns `None` if a node rejects it for clock skew, which the client library does not
+    /// compensate for.
     pub(super) async fn send_with_sdk(
         &self,
         node_index: usize,
@@ -40,13 +41,15 @@ impl Sender {
             .map(|node_index| self.nodes[node_index % self.nodes.len()]);
         let clients: Vec<Client> =
             order.map(|node| new_client(node, &self.device.api_key)).collect();
-        let content = BASE64.decode(self.generator.content(message)).expect("it was just encoded");
+        let content = BASE64
+            .decode(self.generator.content(message))
+            .expect("the generator returns valid Base64");
         let outgoing = OutgoingMessage {
             message_id: MessageId::new(&self.generator.message_id(message))
-                .expect("our ids are valid"),
-            priority: Priority::try_from(priority).expect("our priorities are valid"),
+                .expect("generated ids are valid"),
+            priority: Priority::try_from(priority).expect("generated priorities are valid"),
             ..OutgoingMessage::new(
-                DeviceId::new(&self.recipient).expect("our ids are valid"),
+                DeviceId::new(&self.recipient).expect("generated ids are valid"),
                 content,
             )
         };
@@ -55,9 +58,9 @@ impl Sender {
             Err(ClientError::Rejected(rejection)) if rejection.code == "timestamp_skewed" => None,
             Err(error) => {
                 if !error.is_retryable() {
-                    self.progress.record_rejection(format!("typed send: {error}"));
+                    self.progress.record_rejection(format!("client library send: {error}"));
                 }
-                // An earlier attempt may have been taken.
+                // An earlier attempt may have been accepted.
                 Some(Phase::Unknown)
             }
         }
@@ -65,7 +68,7 @@ impl Sender {
 }
 
 impl Recipient {
-    /// Reads and acknowledges by number.
+    /// Receives messages with the client library and acknowledges them by sequence number.
     pub(super) async fn receive_with_sdk(&self, node: SocketAddr) -> Result<(), WireError> {
         let read_id = self.start_read();
         let connection = new_client(node, &self.device.api_key).connect(AckMode::Explicit).await;
@@ -114,13 +117,14 @@ impl Recipient {
 
     fn record_sdk_error(&self, error: &ClientError) -> WireError {
         if !error.is_retryable() && !matches!(error, ClientError::Closed(_)) {
-            self.progress.record_rejection(format!("typed read: {error}"));
+            self.progress.record_rejection(format!("client library read: {error}"));
         }
         WireError::Closed { code: None }
     }
 }
 
-/// A message as the stock client has it, so that both are held against what was sent.
+/// Converts a client library message to the test client's type, so that both are verified in the
+/// same way.
 fn to_delivered_message(message: &heliograph_client::ReceivedMessage) -> DeliveredMessage {
     DeliveredMessage {
         message_id: message.message_id.as_str().to_owned(),

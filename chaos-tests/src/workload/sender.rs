@@ -1,4 +1,4 @@
-//! A sender: one message at a time, repeated with the same id until it is accepted.
+//! A sender that sends one message at a time, and retries with the same id until it is accepted.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,38 +14,39 @@ use crate::{
     wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WireError, WsClient},
 };
 
-/// How long one attempt may take before the sender asks another node: longer than the pause that
-/// is allowed after a fault, so that a hanging answer shows as the pause it is.
+/// The timeout of one attempt, after which the sender tries another node. It exceeds the expected
+/// failover time, so that a hanging request shows up as downtime.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a message is repeated before the sender gives up and its fate stays unknown.
+/// The time for which a sender retries a message before it gives up.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two attempts, at most; a client that retries without a pause is a load test.
+/// The maximum backoff between attempts, in milliseconds. Without a backoff, retries would overload
+/// the cluster.
 const MAX_BACKOFF_MS: u64 = 60;
 
-/// How a sender talks to the relay.
+/// The way in which a sender submits messages to the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendMode {
-    /// `POST /api/v1/messages/send`.
+    /// Sends with `POST /api/v1/messages/send`.
     Rest,
-    /// `message` frames.
+    /// Sends `message` frames over a WebSocket.
     WebSocket,
-    /// The product's own client, which repeats and moves by itself.
+    /// Sends with Heliograph's client library, which retries and fails over by itself.
     Sdk,
 }
 
-/// What one attempt showed.
+/// The outcome of one attempt to send a message.
 #[derive(Debug)]
 enum AttemptOutcome {
     Accepted,
-    /// Certainly not done; may work elsewhere or later.
+    /// The message was definitely not accepted, but a retry may succeed.
     Retryable,
-    /// Perhaps done.
+    /// The message may or may not have been accepted.
     Indeterminate,
-    /// Refused for good: never the answer to a correct request.
+    /// The message was permanently rejected, which must never happen to a valid request.
     Rejected(String),
 }
 
-/// A sender and all it needs.
+/// A client that sends messages to one mailbox and records the outcomes.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) process: u32,
@@ -62,14 +63,15 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Sends until told to stop; the message that is under way then is still seen through.
+    /// Sends messages until `stop` is canceled. A send that is in progress is completed first.
     pub(super) async fn run(self, stop: CancellationToken) {
         let mut connection = NodeConnection::new(&self);
         let mut tick = interval(self.send_interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for count in 0u32.. {
             tokio::select! {
-                // To stop is always possible.
+                // Check for cancellation first, so that a tick that is always ready cannot starve
+                // it.
                 biased;
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {}
@@ -128,7 +130,7 @@ impl Sender {
     }
 }
 
-/// A sender's connection to the node it is at.
+/// A sender's connection to its current node.
 struct NodeConnection<'a> {
     sender: &'a Sender,
     node_index: usize,
@@ -138,7 +140,7 @@ struct NodeConnection<'a> {
 
 impl<'a> NodeConnection<'a> {
     fn new(sender: &'a Sender) -> Self {
-        // Spread over the nodes from the start.
+        // Spread the senders over the nodes from the start.
         let node_index = sender.process as usize % sender.nodes.len();
         Self {
             sender,
@@ -180,12 +182,13 @@ impl<'a> NodeConnection<'a> {
     }
 
     async fn attempt_ws(&mut self, body: &Value) -> Result<AttemptOutcome, WireError> {
-        // Taken out while in use: an attempt that is given up leaves no half-used socket.
+        // Take the socket while it is in use, so that a canceled attempt cannot leave it half used.
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => match self.connect().await {
                 Ok(socket) => socket,
-                // Before the message was sent: certainly not done.
+                // Authentication failed before the message was sent, so the message was not
+                // accepted.
                 Err(WireError::UnexpectedResponse { body, .. }) if body["type"] == "auth_error" => {
                     return Ok(classify_error(&body));
                 }
@@ -205,7 +208,7 @@ impl<'a> NodeConnection<'a> {
                     self.socket = Some(socket);
                     return Ok(classify_error(&response));
                 }
-                // Whatever else comes, this sender waits for its answer.
+                // Ignore other frames while waiting for the response.
                 _ => {}
             }
         }
@@ -217,7 +220,7 @@ impl<'a> NodeConnection<'a> {
     }
 }
 
-/// Sorts an error frame by its code.
+/// Classifies an error frame by its code.
 fn classify_error(response: &Value) -> AttemptOutcome {
     match response["code"].as_str() {
         Some("overloaded" | "mailbox_full" | "rate_limited" | "not_ready") => {

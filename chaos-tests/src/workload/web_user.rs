@@ -1,4 +1,4 @@
-//! A web user of a mesh, at any node that answers.
+//! A web user of the Meshtastic gateway that retries requests on any available node.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,36 +11,36 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long a call may take. The answer to a message waits for its radio's node for three seconds.
+/// The timeout of one request. The response to a message can wait up to 3 s for the radio's node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Until somebody gives up, whatever happens meanwhile.
+/// The total time for which a request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Between two tries.
+/// The backoff between attempts, unless the server requests another delay.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// See the module. Whoever has the secret is the user.
+/// A Meshtastic web user, identified by a secret, whose requests fail over between nodes.
 #[derive(Debug)]
 pub struct WebUser {
     name: String,
     secret: [u8; 16],
-    /// At each node, once it was there.
+    /// A client for each node, with a session that is created on first use.
     sessions: Vec<(Client, OnceCell<MeshUser>)>,
 }
 
-/// What somebody was refused with, where there is no use in asking once more.
+/// Returns the API error if `error` is a rejection that should not be retried.
 pub fn terminal_error(error: &ClientError) -> Option<&ApiError> {
     let ClientError::Rejected(api_error) = error else { return None };
     let is_full = ["node_rate_limited", "node_queue_full"].contains(&api_error.code.as_str());
-    // Gateways hear radios in their time.
+    // `node_unknown` is retried, because a gateway may not have heard from the radio yet.
     let is_terminal = is_full || !api_error.is_retryable() && api_error.code != "node_unknown";
     is_terminal.then_some(api_error)
 }
 
 impl WebUser {
-    /// Somebody who was nowhere yet.
+    /// Creates a user who has not signed in to any node yet.
     ///
     /// # Errors
-    /// When an address is none.
+    /// Returns an error if a client cannot be created for one of the addresses.
     pub fn new(name: String, secret: [u8; 16], nodes: &[SocketAddr]) -> Result<Self> {
         let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::default() };
         let session =
@@ -49,15 +49,15 @@ impl WebUser {
         Ok(Self { name, secret, sessions })
     }
 
-    /// How it calls itself.
+    /// Returns the user's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Asks one node after the other, from this one on, until one has answered.
+    /// Runs `request` against each node in turn, starting at `first_node`, until it succeeds.
     ///
     /// # Errors
-    /// A [`terminal_error`], or when nobody answers for long.
+    /// Returns an error on a [`terminal_error`], or if no attempt succeeds within 90 s.
     pub async fn with_retry<T>(
         &self,
         first_node: usize,
@@ -73,10 +73,11 @@ impl WebUser {
         }
     }
 
-    /// Asks for what the gateway's reference has at this path, as [`Self::with_retry`] does: in any task.
+    /// Calls the gateway API at `path`, with the same retries as [`Self::with_retry`]. This method
+    /// can be used in spawned tasks.
     ///
     /// # Errors
-    /// As [`Self::with_retry`].
+    /// Returns an error on a [`terminal_error`], or if no attempt succeeds within 90 s.
     pub async fn call(
         &self,
         first_node: usize,
@@ -95,16 +96,16 @@ impl WebUser {
         }
     }
 
-    /// Reads what is there.
+    /// Sends a GET request to the gateway API, with retries.
     ///
     /// # Errors
-    /// As [`Self::with_retry`].
+    /// Returns an error on a [`terminal_error`], or if no attempt succeeds within 90 s.
     pub async fn get(&self, path: &str) -> Result<Value> {
         self.call(0, Method::GET, path, None).await
     }
 }
 
-/// A question that is asked until somebody answers.
+/// The current node and deadline of a request that is being retried.
 struct RetryState<'a> {
     user: &'a WebUser,
     node_index: usize,
@@ -116,14 +117,15 @@ impl<'a> RetryState<'a> {
         Self { user, node_index: first_node, deadline: Instant::now() + RETRY_TIMEOUT }
     }
 
-    /// The user, signed in at the node whose turn it is.
+    /// Returns the user's session on the current node, signing in if needed.
     async fn session(&self) -> Result<&'a MeshUser, ClientError> {
         let WebUser { name, secret, sessions } = self.user;
         let (client, session) = &sessions[self.node_index % sessions.len()];
         session.get_or_try_init(|| MeshUser::sign_in(client.clone(), secret, name)).await
     }
 
-    /// The answer, where there is one; else it is the next node's turn after a while.
+    /// Returns the response on success. After a retryable error, backs off, moves to the next node
+    /// and returns `None`.
     async fn handle_result<T>(&mut self, response: Result<T, ClientError>) -> Result<Option<T>> {
         let error = match response {
             Ok(response) => return Ok(Some(response)),
@@ -132,7 +134,9 @@ impl<'a> RetryState<'a> {
         };
         let backoff = error.retry_after().unwrap_or(RETRY_BACKOFF);
         if Instant::now() + backoff > self.deadline {
-            return Err(error).with_context(|| format!("{} gives up", self.user.name));
+            return Err(error).with_context(|| {
+                format!("user {} ran out of time retrying a request", self.user.name)
+            });
         }
         self.node_index += 1;
         sleep(backoff).await;

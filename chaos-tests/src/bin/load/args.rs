@@ -1,4 +1,4 @@
-//! What the program is told: the cluster and what is to be measured on it.
+//! Command-line arguments of the `load` program.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -16,24 +16,25 @@ use heliograph_chaos_tests::{
 
 use super::flags::{ClosedLoopFlags, ColdStartFlags, FailoverFlags, RateFlags, TrafficFlags};
 
-/// Measure a cluster: throughput, latency, memory, failovers. Prints JSON.
+/// Benchmark a cluster's throughput, latency, memory use and failover time. Prints JSON.
 #[derive(Debug, Parser)]
 #[command(name = "load", max_term_width = 100)]
 pub(crate) struct Cli {
-    /// The data directory of a running `heliograph dev`; a fresh cluster is started when left out
+    /// Data directory of a running `heliograph dev` cluster [default: start a new cluster]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) cluster: Option<PathBuf>,
-    /// Nodes of the fresh cluster
+    /// Number of nodes in the new cluster
     #[arg(long, global = true, default_value_t = 3)]
     nodes: u16,
-    /// Shards of the fresh cluster; by default as many as `heliograph dev` makes: one a node, three at
-    /// least (ADR 6)
+    /// Number of shards in the new cluster [default: one per node and at least 3, like
+    /// `heliograph dev`]
     #[arg(long, global = true)]
     shards: Option<u16>,
-    /// What the fresh cluster speaks with clients
+    /// Protocol on the new cluster's client port
     #[arg(long, global = true, value_enum, default_value_t = ClientProtocol::Plain)]
     client: ClientProtocol,
-    /// How long a datagram takes from one node of the fresh cluster to another, in milliseconds: zones that are far apart
+    /// One-way network delay between the new cluster's nodes in milliseconds, to simulate distant
+    /// zones
     #[arg(long, global = true, default_value_t = 0, value_name = "MS")]
     apart: u32,
     #[command(subcommand)]
@@ -41,7 +42,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// The fresh cluster.
+    /// Returns the specification of the cluster to start.
     pub(crate) fn cluster_spec(&self) -> ClusterSpec {
         let shards = self.shards.unwrap_or(self.nodes.max(3));
         let radios = matches!(
@@ -55,193 +56,198 @@ impl Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Keep a number of messages in flight: throughput
+    /// Measure throughput with a fixed number of messages in flight (closed loop)
     Closed {
         #[command(flatten)]
         closed: ClosedLoopFlags,
-        /// Connections beside that do nothing
+        /// Number of idle connections to hold open during the run
         #[arg(long, default_value_t = 0)]
         idle_connections: u32,
     },
-    /// Send at a rate, whatever the answers: latency
+    /// Measure latency at a fixed send rate (open loop)
     Open {
-        /// Messages a second
+        /// Send rate in messages per second
         #[arg(long, default_value_t = 500)]
         rate: u32,
         #[command(flatten)]
         traffic: TrafficFlags,
     },
-    /// Send at rising rates until one cannot be kept: latency against rate
+    /// Measure latency at increasing rates until the cluster cannot keep up
     Sweep {
         #[command(flatten)]
         rates: RateFlags,
-        /// Where to draw it, as SVG
+        /// Write an SVG plot of latency against rate to this file
         #[arg(long, value_name = "FILE")]
         plot: Option<PathBuf>,
         #[command(flatten)]
         traffic: TrafficFlags,
     },
-    /// Hold connections that do nothing: memory
+    /// Measure memory use with many idle connections
     Idle {
-        /// How many; for more than 10,000 raise the limit of file descriptors
+        /// Number of connections. For more than 10,000, raise the file descriptor limit
         #[arg(long, default_value_t = 10_000)]
         connections: u32,
-        /// Who
+        /// Kind of client to connect
         #[arg(long, value_enum, default_value_t = ClientKind::Devices)]
         who: ClientKind,
-        /// Where to
+        /// Nodes to connect to
         #[arg(long, value_enum, default_value_t = Distribution::First)]
         at: Distribution,
-        /// For how long; a connection has a Ping every 25 to 45 s, those of radios every 15
+        /// Time to hold the connections, in seconds. Connections are pinged every 25 to 45 s
+        /// (radios every 15 s)
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
-    /// Have devices call each other: latency of frames, beside a plain TCP forwarder
+    /// Measure frame latency of calls between devices, compared with a plain TCP forwarder
     Calls {
-        /// How many at a time
+        /// Number of concurrent calls
         #[arg(long, default_value_t = 500)]
         pairs: u32,
-        /// Frames a second of each
+        /// Frames per second sent by each device
         #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=1000))]
         rate: u32,
-        /// What a frame carries
+        /// Payload size of a frame in bytes
         #[arg(long, default_value_t = 200)]
         bytes: usize,
-        /// For how long
+        /// Duration of the measurement in seconds
         #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
     },
-    /// Send a large file and fetch it: speed beside `cp`, and memory
+    /// Upload and download a large file, and measure memory use and speed compared with `cp`
     File {
-        /// How large, in MiB: 2 GB. Each node takes as much of the disk
+        /// File size in MiB. The default is 2 GB. Each node needs this much disk space
         #[arg(long, default_value_t = 1_908, value_parser = value_parser!(u32).range(1..=2_048))]
         mib: u32,
-        /// Chunks under way at a time, of a MiB each
+        /// Number of 1 MiB chunks in flight
         #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
         at_once: u32,
     },
-    /// Do nothing: processor time of an idle cluster
+    /// Measure the CPU usage of an idle cluster
     IdleCpu {
-        /// For how long
+        /// Duration of the measurement in seconds
         #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
     },
-    /// Kill leaders' nodes with SIGKILL under a steady load: how long until mailboxes accept again
+    /// Measure failover time by killing leader nodes with SIGKILL under steady load
     Kill {
         #[command(flatten)]
         kill: FailoverFlags,
     },
-    /// Let messages wait: memory, and a closed loop beside a few of them and beside all
+    /// Measure memory use and closed-loop throughput with a small and a large backlog of stored
+    /// messages
     Stored {
-        /// How many wait in the end
+        /// Number of messages in the large backlog
         #[arg(long, default_value_t = 1_000_000)]
         messages: u64,
-        /// How many wait at first, for comparison
+        /// Number of messages in the small backlog, which is the baseline
         #[arg(long, default_value_t = 1_000)]
         baseline: u64,
-        /// Mailboxes they wait in; the load goes to others
+        /// Number of mailboxes that hold the backlog. The load uses other mailboxes
         #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
         stored_in: u32,
-        /// Seconds until memory is read: longer than the 30 s after which changes go to the disk
+        /// Seconds to wait before measuring memory. Should exceed the 30 s checkpoint interval
         #[arg(long, default_value_t = 40)]
         settle: u64,
-        /// Loads with each of both; 0 measures memory alone
+        /// Number of load runs per backlog size. Use 0 to measure only memory
         #[arg(long, default_value_t = 3)]
         runs: u32,
         #[command(flatten)]
         closed: ClosedLoopFlags,
     },
-    /// A closed loop beside idle connections and without them, in turns
+    /// Compare closed-loop throughput with and without idle connections, in alternating runs
     Beside {
-        /// Idle connections
+        /// Number of idle connections
         #[arg(long, default_value_t = 10_000)]
         idle_connections: u32,
-        /// Pairs of loads
+        /// Number of pairs of runs
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         runs: u32,
         #[command(flatten)]
         closed: ClosedLoopFlags,
     },
-    /// Measure what one fdatasync takes
+    /// Measure fdatasync latency
     Disk {
-        /// How many
+        /// Number of synced writes
         #[arg(long, default_value_t = 2_000)]
         writes: u32,
     },
-    /// Watch for how long the machine itself stands still: nothing else should run
+    /// Measure scheduling stalls of the machine itself. Run this on an otherwise idle machine
     Stalls {
-        /// For how long
+        /// Duration of the measurement in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
     },
-    /// Fill a fresh cluster and start one of its nodes again and again: cold starts
+    /// Measure cold start time by filling a new cluster and restarting one node repeatedly
     Cold {
         #[command(flatten)]
         cold: ColdStartFlags,
     },
-    /// Change entities beside messages, one at a time and many at once; and keep a million of each: memory and starts
+    /// Compare entities with messages: sequential and concurrent write rates, memory use and
+    /// startup time
     Entities {
-        /// Changes at once, each of another entity
+        /// Number of concurrent updates, each to a different entity
         #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
         at_once: u32,
-        /// Seconds of each load
+        /// Duration of each load run in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
-        /// How many entities are kept in the end, and as many messages; 0 measures rates alone
+        /// Number of entities to store, and also of messages. Use 0 to measure only rates
         #[arg(long, default_value_t = 1_000_000)]
         kept: u64,
-        /// Starts of a node with each
+        /// Number of node restarts to time for each kind of data
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         starts: u32,
     },
-    /// Submit records of Mosaic beside messages, and ask for one author's among a thousand and among all
+    /// Compare Mosaic record submissions with messages, and time author queries over 1,000 records
+    /// and over all
     Records {
-        /// Submissions at once: of twelve authors, and each of another one
+        /// Number of concurrent submissions. Measured with 12 authors, and with a different author
+        /// for each
         #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
         in_flight: u32,
-        /// How many in all
+        /// Total number of records to submit
         #[arg(long, default_value_t = 1_000_000)]
         records: u64,
-        /// Seconds of messages, and of queries
+        /// Duration of the message run and of each query run, in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
-        /// Seconds until the queries: longer than the 30 s after which changes go to the disk
+        /// Seconds to wait before the queries. Should exceed the 30 s checkpoint interval
         #[arg(long, default_value_t = 40)]
         settle: u64,
     },
-    /// Everything that the product is held to: bars, what was seen, whether they are met
+    /// Run the benchmark suite and compare the results with the performance targets
     ///
-    /// Takes half an hour to three quarters. It is shorter with fewer parts (`--parts`), `--runs 1`,
-    /// `--kills 5`, `--cold-mib 128`, `--stored 100000`.
+    /// Takes 30 to 45 minutes. For a shorter run, select fewer `--parts` or use `--runs 1`,
+    /// `--kills 5`, `--cold-mib 128` or `--stored 100000`.
     Suite(SuiteArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SuiteArgs {
-    /// Which parts, separated by commas
+    /// Comma-separated parts of the suite to run
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = SuitePart::ALL)]
     parts: Vec<SuitePart>,
-    /// Runs of each load; the median is what counts
+    /// Number of runs of each benchmark. The median is reported
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
     #[command(flatten)]
     traffic: TrafficFlags,
-    /// Seconds of the load in which bytes and processor time a message are measured
+    /// Duration in seconds of the run that measures bytes and CPU time per message
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     long: u64,
-    /// Idle connections
+    /// Number of idle connections
     #[arg(long, default_value_t = 10_000)]
     connections: u32,
-    /// Seconds for which an idle cluster is measured
+    /// Duration of the idle CPU measurement in seconds
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     idle_seconds: u64,
-    /// Kills
+    /// Number of kills in the failover benchmark
     #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
-    /// Content that waits before cold starts, in MiB
+    /// Amount of message data to store before the cold start benchmark, in MiB
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
     cold_mib: u64,
-    /// Messages that wait where the rate beside them is measured
+    /// Number of stored messages in the backlog benchmark
     #[arg(long, default_value_t = 1_000_000)]
     stored: u64,
 }

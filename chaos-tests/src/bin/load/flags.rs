@@ -1,4 +1,4 @@
-//! Flags that several commands have, or that make up a plan of their own.
+//! Groups of command-line flags that are shared by several commands or configure one benchmark.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use heliograph_chaos_tests::load::{
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct TrafficFlags {
-    /// By which of the relay's two ways
+    /// Transport that clients use to reach the relay
     #[arg(long, value_enum, default_value_t = traffic::ClientTransport::Ws)]
     over: traffic::ClientTransport,
-    /// Mailboxes that messages go to, in turn
+    /// Number of recipient mailboxes, used round-robin
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
-    /// Content of a message, before Base64
+    /// Message size in bytes, before Base64 encoding
     #[arg(long, default_value_t = 256)]
     content_bytes: usize,
-    /// Seconds that are not measured
+    /// Warm-up time in seconds, excluded from the results
     #[arg(long, default_value_t = 3)]
     warm_up: u64,
-    /// Seconds that are measured
+    /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
 }
@@ -41,11 +41,12 @@ impl TrafficFlags {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct ClosedLoopFlags {
-    /// Messages in flight
+    /// Number of messages in flight
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..))]
     in_flight: u32,
-    /// Sending devices that share them. Over WebSocket each has one connection, on which the relay
-    /// takes up 1,024 messages at a time; over REST one for each message in flight
+    /// Number of sending devices. Over WebSocket each has one connection, on which the relay
+    /// processes up to 1,024 messages at a time. Over REST each message in flight has its own
+    /// connection
     #[arg(long, default_value_t = closed_loop::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
     #[command(flatten)]
@@ -61,16 +62,16 @@ impl ClosedLoopFlags {
 
 #[derive(Debug, Args)]
 pub(crate) struct RateFlags {
-    /// Messages a second, rising, separated by commas
+    /// Comma-separated rates in messages per second, in increasing order
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["from", "to", "steps"])]
     rates: Vec<u32>,
-    /// The lowest rate
+    /// Lowest rate in messages per second
     #[arg(long, default_value_t = 500, value_parser = value_parser!(u32).range(1..))]
     from: u32,
-    /// The highest rate
+    /// Highest rate in messages per second
     #[arg(long, default_value_t = 16_000, value_parser = value_parser!(u32).range(1..))]
     to: u32,
-    /// How many rates, each as many times the one before
+    /// Number of rates to test, spaced geometrically between --from and --to
     #[arg(long, default_value_t = 11, value_parser = value_parser!(u32).range(2..))]
     steps: u32,
 }
@@ -87,13 +88,13 @@ impl RateFlags {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct FailoverFlags {
-    /// How many, the nodes in turn; each takes some fifteen seconds
+    /// Number of kills, rotating through the nodes. Each takes about 15 s
     #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
-    /// Messages a second, of 96 senders to 48 mailboxes
+    /// Total messages per second, from 96 senders to 48 mailboxes
     #[arg(long, default_value_t = failover::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Seconds of load before each kill, in which nobody is to be given up
+    /// Seconds of steady load before each kill, during which no node should be declared dead
     #[arg(long, default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
     calm: u64,
 }
@@ -107,16 +108,16 @@ impl FailoverFlags {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct ColdStartFlags {
-    /// Content that waits in mailboxes, in MiB
+    /// Amount of message data to store in mailboxes, in MiB
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
     mib: u64,
-    /// Content of a message, before Base64
+    /// Message size in bytes, before Base64 encoding
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.content_bytes)]
     content_bytes: usize,
-    /// Mailboxes that messages go to, in turn
+    /// Number of recipient mailboxes, used round-robin
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
-    /// Starts of each kind
+    /// Number of starts to time for each kind of restart
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.starts)]
     starts: u32,
 }

@@ -1,4 +1,4 @@
-//! Puts load on a cluster and prints what it measured, as JSON.
+//! The `load` program, which benchmarks a cluster and prints the results as JSON.
 
 mod args;
 mod flags;
@@ -24,15 +24,15 @@ use serde::Serialize;
 
 use self::args::{Cli, Command};
 
-/// What the generator takes of the processors the nodes do not get.
+/// Uses jemalloc to reduce the CPU time that the load generator takes away from the nodes.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<()> {
-    // The nodes inherit it.
+    // The node processes inherit the raised limit.
     fd_limit::raise_to_max();
-    // One thread: the cores are for the nodes, and a second one would cost wake-ups between both.
+    // Use a single thread to leave the other cores to the nodes and to avoid cross-thread wake-ups.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let json = runtime.block_on(run(Cli::parse()))?;
     println!("{json}");
@@ -66,14 +66,17 @@ async fn run(cli: Cli) -> Result<String> {
             )
         }
         Command::Suite(suite) => {
-            ensure!(cli.cluster.is_none(), "the suite has clusters of its own");
+            ensure!(
+                cli.cluster.is_none(),
+                "`suite` starts its own clusters and cannot be used with `--cluster`"
+            );
             to_pretty_json(&suite::run(&suite.into_params(spec)).await)
         }
         _ => run_on_target(cli).await,
     }
 }
 
-/// What can be measured on a cluster that runs already, too.
+/// Runs a benchmark that works on either a new cluster or an already running one.
 async fn run_on_target(cli: Cli) -> Result<String> {
     let target = match &cli.cluster {
         Some(directory) => TargetCluster::attach(directory)?,
@@ -150,11 +153,11 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         | Command::Entities { .. }
         | Command::Records { .. }
         | Command::Suite(_) => {
-            unreachable!("they bring their own cluster or need none: see above")
+            unreachable!("`run` handles the benchmarks that start their own cluster or need none")
         }
     }
 }
 
 fn to_pretty_json(value: &impl Serialize) -> Result<String> {
-    serde_json::to_string_pretty(value).context("a report is plain data")
+    serde_json::to_string_pretty(value).context("cannot serialize the report as JSON")
 }

@@ -1,4 +1,4 @@
-//! Every operation is answered.
+//! Checks that every send eventually completes.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use crate::{
     history::{History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
-/// Checks that each message was accepted or certainly refused before its sender gave it up. Senders
-/// repeat a message for longer than any fault lasts. Counts answered messages.
+/// Checks that each message was accepted or definitely rejected before its sender gave up. Senders
+/// retry for longer than any fault lasts. Counts completed sends.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("answered");
     let mut in_flight: BTreeMap<MessageNumber, MailboxNumber> = BTreeMap::new();
@@ -19,7 +19,7 @@ pub fn check(history: &History) -> CheckResult {
             Phase::Ok | Phase::Fail => {
                 result.checked_count += u64::from(in_flight.remove(message).is_some())
             }
-            // It stays open.
+            // A send with an unknown outcome stays in flight.
             Phase::Unknown => {}
         }
     }

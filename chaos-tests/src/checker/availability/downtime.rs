@@ -1,4 +1,4 @@
-//! A pause in the traffic, as reports tell it.
+//! The downtime after a fault, as shown in reports.
 
 use std::{fmt, time::Duration};
 
@@ -6,22 +6,22 @@ use serde::Serialize;
 
 use crate::history::{Fault, MailboxNumber};
 
-/// The pauses after one fault.
+/// The downtime measured after one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Downtime {
-    /// The fault.
+    /// The fault that preceded the downtime.
     pub fault: Fault,
-    /// When it was inflicted.
+    /// The time at which the fault was injected, from the start of the run.
     pub at: Duration,
-    /// The longest time without an accepted message anywhere.
+    /// The longest interval in which the whole cluster accepted no message.
     #[serde(rename = "anywhere")]
     pub cluster_wide: Duration,
-    /// The longest time without an accepted message in one mailbox that was being written to.
+    /// The longest interval in which a single mailbox with active senders accepted no message.
     #[serde(rename = "in_a_mailbox")]
     pub worst_mailbox: Duration,
-    /// In which.
+    /// The mailbox with the longest downtime.
     pub mailbox: MailboxNumber,
-    /// Whether traffic had to go on, by the cluster's promise.
+    /// Whether a quorum was available, so that the downtime limit applied.
     #[serde(rename = "promised")]
     pub quorum_available: bool,
 }
@@ -30,13 +30,13 @@ impl fmt::Display for Downtime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "pause        after {} at {:.1} s: {} ms anywhere, {} ms in mailbox {}{}",
+            "downtime     after {} at {:.1} s: {} ms cluster-wide, {} ms in mailbox {}{}",
             self.fault,
             self.at.as_secs_f64(),
             self.cluster_wide.as_millis(),
             self.worst_mailbox.as_millis(),
             self.mailbox.0,
-            if self.quorum_available { "" } else { " (no majority: nothing promised)" },
+            if self.quorum_available { "" } else { " (no quorum, so the limit does not apply)" },
         )
     }
 }

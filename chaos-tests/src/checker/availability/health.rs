@@ -1,8 +1,9 @@
-//! Checks that status never says `healthy` while the loss of one node would stop a group.
+//! Checks that the status is never `healthy` while the loss of one node would make a group
+//! unavailable.
 //!
-//! The check takes only the placement of voters from the status. Which nodes and links work
-//! follows from the injected faults. A fault counts from the time it is known to be installed,
-//! plus a detection time, until its remedy begins.
+//! The check takes only the placement of voters from the status. It derives the state of nodes and
+//! links from the injected faults. A fault counts from its installation plus a detection delay
+//! until its recovery starts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,12 +12,14 @@ use crate::{
     history::{Event, Fault, History, Operation, Phase},
 };
 
-/// A dead or stopped process cannot respond. The allowance is for the delivery of the signal.
+/// The time allowed to detect a dead or stopped process. Such a process cannot respond, so this
+/// covers only signal delivery.
 const PROCESS_DETECTION_DELAY: Duration = Duration::from_secs(1);
-/// The disk watchdog needs up to 7 s and a partition shows after 3 s. The rest is for busy hosts.
+/// The time allowed to detect a disk fault or partition. The disk watchdog needs up to 7 s and a
+/// partition is detected after 3 s. The rest is margin for busy hosts.
 const DETECTION_DELAY: Duration = Duration::from_secs(10);
 
-/// The faults in force, each with the time from which status must reflect it.
+/// The active faults, each with the time from which the status must reflect it.
 #[derive(Default)]
 struct Outages {
     nodes: BTreeMap<u16, Duration>,
@@ -72,7 +75,8 @@ impl Outages {
     }
 }
 
-/// Returns whether a rule of `preload/powercut.c` blocks or fails every write until it is removed.
+/// Returns `true` if a rule for `preload/powercut.c` blocks or fails every write until it is
+/// removed.
 fn disables_disk(rule: &str) -> bool {
     let words: Vec<_> = rule.split_whitespace().collect();
     matches!(
@@ -85,7 +89,7 @@ fn disables_disk(rule: &str) -> bool {
     )
 }
 
-/// Checks every reported status against the faults in force. Counts the reports.
+/// Checks every reported health status against the faults active at the time. Counts the reports.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("health");
     let mut outages = Outages::default();
@@ -118,7 +122,7 @@ mod tests {
 
     const THREE_VOTERS: &[u16] = &[1, 2, 3];
 
-    /// Returns whether the check accepts a status requested `seconds` after the faults.
+    /// Returns `true` if the check accepts a status requested `seconds` after the faults.
     fn accepts(faults: &[Fault], seconds: u64, is_healthy: bool, voters: &[u16]) -> bool {
         let mut builder = HistoryBuilder::default();
         for fault in faults {

@@ -1,21 +1,21 @@
-//! How long senders waited, from the first attempt until their message was accepted.
+//! Measures the latency from a message's first send attempt until it is accepted.
 
 use std::{collections::HashMap, fmt, time::Duration};
 
 use crate::history::{History, MessageNumber, Operation, Phase};
 
-/// How long messages took to be accepted, all attempts together.
+/// Statistics on the time until messages were accepted, including retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AcceptLatency {
-    /// How many messages.
+    /// The number of messages measured.
     pub count: usize,
-    /// Half of them took no longer.
+    /// The median latency.
     pub p50: Duration,
-    /// Of a hundred, ninety-nine took no longer.
+    /// The 99th percentile latency.
     pub p99: Duration,
-    /// The longest.
+    /// The maximum latency.
     pub max: Duration,
-    /// How many took longer than a second.
+    /// The number of messages that took longer than 1 s.
     pub over_one_second: usize,
 }
 
@@ -23,7 +23,7 @@ impl fmt::Display for AcceptLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} messages: p50 {} ms, p99 {} ms, longest {} ms, {} over 1 s",
+            "{} messages: p50 {} ms, p99 {} ms, max {} ms, {} over 1 s",
             self.count,
             self.p50.as_millis(),
             self.p99.as_millis(),
@@ -33,8 +33,8 @@ impl fmt::Display for AcceptLatency {
     }
 }
 
-/// Measures the messages whose sending began at `from` or later. What was never accepted counts
-/// until the end of the history.
+/// Measures the latency of sends invoked at or after `from`. A send that never completed counts as
+/// lasting until the end of the history.
 pub fn accept_latency(history: &History, from: Duration) -> AcceptLatency {
     let mut in_flight: HashMap<MessageNumber, Duration> = HashMap::new();
     let mut latencies = Vec::new();

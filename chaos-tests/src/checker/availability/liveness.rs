@@ -1,4 +1,4 @@
-//! How long traffic stands still after a fault.
+//! Checks how long the cluster stops accepting messages after each fault.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,12 +15,13 @@ use crate::{
     history::{Fault, History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
-/// Measures, after each fault up to the next one or the end of the window, the longest pause
-/// between accepted messages: over all mailboxes, and in the mailbox where it is longest. Where a
-/// majority lives, a pause beyond the bound is a finding. Counts accepted messages in the windows.
+/// Measures the downtime after each fault and checks it against the limit.
 ///
-/// A mailbox takes part if something was sent to it before the fault and something was being sent
-/// to it after it.
+/// Downtime is the longest gap between accepted messages, from the fault until the next fault or
+/// the end of the window. It is measured cluster-wide and per mailbox. Exceeding the limit is an
+/// anomaly only while a quorum is available. Counts the messages accepted within the windows.
+///
+/// A mailbox is included only if it had senders both before and after the fault.
 pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<Downtime>) {
     let mut result = CheckResult::new("liveness");
     let mut downtimes = Vec::new();
@@ -31,7 +32,7 @@ pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<
     };
     let faults = injected_faults(history);
     if faults.is_empty() {
-        // Without a fault the whole run is the window.
+        // Without faults, the window covers the whole run.
         result.checked_count = count_accepted(history, Duration::ZERO, Duration::MAX);
     }
     for (i, (at, fault)) in faults.iter().enumerate() {
@@ -66,10 +67,10 @@ pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<
     (result, downtimes)
 }
 
-/// The faults that happened, or perhaps did: one that was skipped excuses nothing.
+/// Returns the faults that were or may have been installed. Skipped faults do not excuse downtime.
 fn injected_faults(history: &History) -> Vec<(Duration, &Fault)> {
     let mut faults: Vec<(Duration, &Fault)> = Vec::new();
-    // They are inflicted one after the other.
+    // Faults are injected sequentially, so a completion always belongs to the last invocation.
     for event in &history.events {
         let Operation::Fault { fault, .. } = &event.operation else { continue };
         match event.phase {
@@ -81,7 +82,7 @@ fn injected_faults(history: &History) -> Vec<(Duration, &Fault)> {
     faults
 }
 
-/// Finds remedies, and changes of a cluster, that did not come to their end.
+/// Reports an anomaly for each recovery action or cluster change that did not complete.
 pub(crate) fn check_recovery(history: &History, result: &mut CheckResult) {
     for event in &history.events {
         if let Operation::Fault { fault, reason, .. } = &event.operation
@@ -103,19 +104,19 @@ fn count_accepted(history: &History, from: Duration, window_end: Duration) -> u6
     accepted.count() as u64
 }
 
-/// What is known of a mailbox around a fault.
+/// The sends to a mailbox before and after a fault.
 #[derive(Debug, Default)]
 struct SendActivity {
     active_before: bool,
     accepted: Vec<Duration>,
-    /// The last time at which somebody is known to have been sending.
+    /// The latest time at which a send is known to have been in progress.
     active_until: Duration,
-    /// Begun and not ended.
+    /// Sends that were invoked but have not completed.
     in_flight: BTreeSet<MessageNumber>,
 }
 
 impl SendActivity {
-    /// The longest time without an accepted message.
+    /// Returns the longest interval after `at` in which no message was accepted.
     fn longest_gap(&self, at: Duration) -> Duration {
         let starts = [at].into_iter().chain(self.accepted.iter().copied());
         let ends = self.accepted.iter().copied().chain([self.active_until.max(at)]);
@@ -143,7 +144,7 @@ fn measure_downtime(
                 activity.active_before = true;
                 continue;
             }
-            // Whatever happens to a sending, until then it was wanted.
+            // Whatever its outcome, a send shows that the mailbox was in use until this event.
             activity.active_until = activity.active_until.max(event.at.min(window_end));
             if event.phase == Phase::Ok && event.at < window_end {
                 activity.accepted.push(event.at);
@@ -184,7 +185,8 @@ mod tests {
         Fault::Kill { nodes: nodes.to_vec() }
     }
 
-    /// Traffic in both mailboxes, a fault, `pause` without any in `B` while `A` goes on.
+    /// Returns a history in which mailbox `B` accepts nothing for `downtime` after `fault`, while
+    /// `A` continues.
     fn history_with_downtime(fault: Fault, downtime: Duration) -> History {
         let mut builder = HistoryBuilder::default();
         builder.send_ok(A, 1, 1).send_ok(B, 1, 2).fault(fault);
@@ -207,7 +209,7 @@ mod tests {
         let (result, downtimes) =
             check(&history_with_downtime(kill(&[1]), Duration::from_millis(500)), &EXPECTATION);
         assert!(result.passed(), "{result:?}");
-        let [downtime] = &downtimes[..] else { panic!("one fault") };
+        let [downtime] = &downtimes[..] else { panic!("expected exactly one downtime") };
         assert_eq!(downtime.mailbox, B);
         assert!(downtime.quorum_available);
         assert!((500..600).contains(&downtime.worst_mailbox.as_millis()), "{downtime}");
@@ -263,8 +265,8 @@ mod tests {
         assert!(downtimes[1].worst_mailbox > Duration::from_secs(4), "{downtimes:?}");
     }
 
-    /// Traffic, a partition in one direction that `phase` says came about or not, a pause after it, and
-    /// another after the next fault.
+    /// Returns a history with a one-way partition whose outcome is `phase`, followed by a kill and
+    /// 3 s of downtime.
     fn history_with_partition(phase: Phase) -> History {
         let partition = Fault::Partition {
             shape: "one-way".to_owned(),
@@ -284,7 +286,11 @@ mod tests {
     fn skipped_fault_does_not_excuse_downtime() {
         let (skipped, downtimes) = check(&history_with_partition(Phase::Fail), &EXPECTATION);
         assert!(matches!(skipped.anomalies[..], [Anomaly::Stalled { .. }]), "{skipped:?}");
-        assert_eq!(downtimes.len(), 1, "nothing is measured after it: {downtimes:?}");
+        assert_eq!(
+            downtimes.len(),
+            1,
+            "a skipped fault should have no downtime entry: {downtimes:?}"
+        );
         for phase in [Phase::Ok, Phase::Unknown] {
             assert!(check(&history_with_partition(phase), &EXPECTATION).0.passed(), "{phase:?}");
         }
@@ -327,7 +333,7 @@ mod tests {
         let valid = history_with_downtime(kill(&[1]), Duration::from_millis(100));
         assert!(check(&valid, &EXPECTATION).0.passed());
         let check_with_fault = |fault, phase| {
-            let reason = Some("it ended before it was ready".to_owned());
+            let reason = Some("the node exited before it was ready".to_owned());
             let restart = Operation::Fault { fault, targets: Vec::new(), reason };
             check(
                 &crate::checker::test_histories::append_op(valid.clone(), phase, restart),
@@ -340,7 +346,7 @@ mod tests {
             matches!(unrecovered.anomalies[..], [Anomaly::RecoveryFailed { .. }]),
             "{unrecovered:?}"
         );
-        // A fault of which nobody knows whether it happened is a doubt, and no broken promise.
+        // An indeterminate fault is not an anomaly, unlike an indeterminate recovery.
         assert!(check_with_fault(kill(&[2]), Phase::Unknown).passed());
     }
 }

@@ -1,4 +1,5 @@
-//! TODO: describe this module.
+//! Checkers for availability: downtime, request completion, latency and the accuracy of the health
+//! status.
 
 pub mod completion;
 pub(crate) mod downtime;

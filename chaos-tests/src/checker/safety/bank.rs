@@ -1,4 +1,4 @@
-//! What entities of different shards give each other adds up.
+//! Bank test: checks that transfers between entities on different shards preserve the total.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that each account has got back what it gave away, each message once, and gave away what was answered.
-/// Counts messages that came back.
+/// Checks that each account's debits match the recorded spending, and that each debit was refunded
+/// exactly once. Counts refunds.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("sums");
-    // What each account gave away: at least, and at most.
+    // Track the minimum and maximum that each account may have spent.
     let mut spent: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     for event in &history.events {
         match &event.operation {
@@ -56,7 +56,11 @@ mod tests {
         };
         let history = spend(History::default(), 5, Phase::Ok);
         let history = spend(spend(history, 2, Phase::Unknown), 8, Phase::Fail);
-        assert_eq!(check(&history).validity(), Validity::Unknown, "nobody looked at the account");
+        assert_eq!(
+            check(&history).validity(),
+            Validity::Unknown,
+            "the result should be unknown without a final balance"
+        );
         let valid = Balance { account: 4, initial: 100, remaining: 100, debited: 5, refunded: 5 };
         let check_balance =
             |balance| check(&append_op(history.clone(), Phase::Ok, Operation::Balance(balance)));

@@ -1,8 +1,7 @@
-//! Nothing comes twice in one reading.
+//! Checks that no message is delivered twice within one read.
 //!
-//! A reading is a connection, or a REST answer. One of the product's own client goes on over another
-//! node when its node goes away, and stays one reading: that is what makes a repetition after a
-//! resumption show here.
+//! A read is one connection or one REST response. Heliograph's client library fails over to another
+//! node within the same read, so this check also detects duplicates after a session is resumed.
 
 use std::collections::HashSet;
 
@@ -11,7 +10,8 @@ use crate::{
     history::{History, Operation, ReadId},
 };
 
-/// Checks that within one reading no number of a priority comes twice. Counts deliveries.
+/// Checks that no sequence number of a priority is delivered twice within one read. Counts
+/// deliveries.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("once");
     let mut seen: HashSet<(ReadId, u8, u64)> = HashSet::new();
@@ -53,6 +53,6 @@ mod tests {
         let result = check(&History { events });
         let duplicate = Anomaly::Duplicated { mailbox: MailboxNumber(1), priority: 1, seq: 1 };
         assert_eq!((result.anomaly_count, result.anomalies), (1, vec![duplicate]));
-        assert!(!super::check(&History::default()).passed(), "it has shown nothing");
+        assert!(!super::check(&History::default()).passed(), "an empty history should not pass");
     }
 }

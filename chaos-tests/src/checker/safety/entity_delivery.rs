@@ -1,4 +1,4 @@
-//! What entities of different shards tell each other arrives once, and in order.
+//! Checks that messages between entities on different shards arrive exactly once and in order.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that the list of invitations has each that was made and stays once, and none that is over or was
-/// certainly not made. Counts what it had right.
+/// Checks that the final list contains each valid invitation exactly once, and no expired or
+/// rejected ones. Counts the successfully created invitations that were handled correctly.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("told");
     let mut created: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();
@@ -53,7 +53,7 @@ mod tests {
         let history = invite(history, 1, false, Phase::Ok);
         let history = invite(history, 2, true, Phase::Unknown);
         let history = invite(history, 3, true, Phase::Fail);
-        assert!(!check(&history).passed(), "nobody looked at the list");
+        assert!(!check(&history).passed(), "the check should not pass without a final listing");
         let check_listing = |invitations: &[u32]| {
             let invitations = invitations.to_vec();
             check(&append_op(

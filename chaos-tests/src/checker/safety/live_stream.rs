@@ -1,4 +1,4 @@
-//! Live streams: forwarded as they are, to whom they are for, or not at all.
+//! Checks that live stream frames reach their recipient unmodified or not at all.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,8 @@ use crate::{
     history::{History, Integrity, MailboxNumber, MessageNumber, Operation},
 };
 
-/// Checks that each frame that was seen had been sent, to that device, and is what was sent. Frames
-/// may be lost: nothing is stored. Counts frames that were seen.
+/// Checks that each received frame was sent to that device and is unmodified. Frames are not
+/// stored, so losing them is allowed. Counts received frames.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("live");
     let mut sent: HashMap<MessageNumber, MailboxNumber> = HashMap::new();
@@ -44,7 +44,7 @@ mod tests {
         let frame = MessageNumber(5);
         let sent = Operation::SendLive { mailbox: A, frame };
         let sent = append_op(History::default(), Phase::Ok, sent);
-        assert!(!check(&sent).passed(), "nothing was seen");
+        assert!(!check(&sent).passed(), "the check should not pass without a received frame");
         let check_received = |mailbox, frame, integrity| {
             let received = Operation::ReceiveLive { mailbox, frame, integrity };
             check(&append_op(sent.clone(), Phase::Ok, received))

@@ -1,4 +1,5 @@
-//! TODO: describe this module.
+//! Checkers for safety: no data is lost, duplicated, reordered or corrupted, and replicas and
+//! leaders are consistent.
 
 pub mod bank;
 pub mod duplicates;

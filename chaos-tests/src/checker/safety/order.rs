@@ -1,4 +1,4 @@
-//! Order and gaps, per mailbox and priority.
+//! Checks sequence numbers for gaps and reordering, per mailbox and priority.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,16 +7,16 @@ use crate::{
     history::{Event, Fault, History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
-/// A queue: a mailbox and a priority.
+/// Identifies a queue by its mailbox and priority.
 type QueueKey = (MailboxNumber, u8);
 
-/// Checks, for each mailbox and priority, that
-/// * numbers are first seen in rising order from 1, each following the one before or a skipped
-///   range (a number may be seen again later: that is at-least-once, and counted as repeated), or beginning
-///   2³² higher where the cluster was made anew of a backup,
-/// * a message whose sending began after another was accepted has the higher number.
+/// Checks the order of messages in each mailbox and priority.
 ///
-/// Counts numbers seen for the first time.
+/// * First deliveries have consecutive sequence numbers from 1, except for ranges reported as
+///   skipped. After a restore from a backup, numbering continues 2³² higher.
+/// * A message sent after another one was accepted has the higher sequence number.
+///
+/// Redeliveries are allowed, because delivery is at-least-once. Counts first deliveries.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("order");
     let mut queues: HashMap<QueueKey, SeqTracker> = HashMap::new();
@@ -40,14 +40,14 @@ pub fn check(history: &History) -> CheckResult {
     result
 }
 
-/// What was seen of a queue.
+/// Tracks the sequence numbers delivered from one queue.
 #[derive(Debug, Default)]
 struct SeqTracker {
-    /// Everything up to here was seen or skipped, or reported as missing.
+    /// Every sequence number up to this one was delivered, skipped or reported as a gap.
     highest: u64,
-    /// Skipped ranges beyond `highest`, by first number.
+    /// Skipped ranges above `highest`, as a map from first to last sequence number.
     skipped: BTreeMap<u64, u64>,
-    /// Numbers that were reported as missing.
+    /// Ranges reported as gaps, as a map from first to last sequence number.
     missing: BTreeMap<u64, u64>,
 }
 
@@ -110,7 +110,7 @@ fn check_acceptance_order(history: &History, result: &mut CheckResult) {
         let Some(seq) = seqs.get(message).copied() else { continue };
         let highest = accepted.entry((*mailbox, *priority)).or_default();
         match phase {
-            // `highest` is of messages that were accepted before this one's sending began.
+            // `highest` covers only messages that were accepted before this send was invoked.
             Phase::Invoke if seq <= *highest => result.add_anomaly(Anomaly::AcceptedOutOfOrder {
                 mailbox: *mailbox,
                 message: *message,

@@ -1,4 +1,4 @@
-//! Registration: a key that was given out is taken, at every node.
+//! Checks that every node accepts an API key once it has been issued.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,8 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that no key is refused once the registration was answered. Counts keys that were taken.
+/// Checks that no API key is rejected after its registration succeeded. Counts successful
+/// authentications.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("registration");
     let mut registered: HashSet<u32> = HashSet::new();
@@ -40,7 +41,10 @@ mod tests {
         let registered = Operation::Register { device: 4, node: 1 };
         let authenticate = Operation::Authenticate { device: 4, node: 2 };
         let registered = append_op(History::default(), Phase::Ok, registered);
-        assert!(!check(&registered).passed(), "no key was used");
+        assert!(
+            !check(&registered).passed(),
+            "the check should not pass without an authentication"
+        );
         let valid = append_op(registered, Phase::Ok, authenticate.clone());
         assert!(check(&valid).passed());
         assert!(check(&append_op(valid.clone(), Phase::Unknown, authenticate.clone())).passed());

@@ -1,4 +1,4 @@
-//! Per-node read-back: all replicas of a group hold the same, and have it.
+//! Checks that all replicas of a group have the same state and all of their blobs.
 
 use std::collections::HashMap;
 
@@ -7,8 +7,9 @@ use crate::{
     history::{History, Operation},
 };
 
-/// Checks that the replicas of each group, read from the disks of their nodes after all had caught
-/// up, hold the same, and that the blobs they hold are whole there. Counts replicas that were compared with another one.
+/// Checks that the replicas of each group have the same digest and no missing blobs. The digests
+/// are read from the nodes' disks after all replicas have caught up. Counts replicas that were
+/// compared with another.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("replicas");
     let mut groups: HashMap<u32, Vec<(u16, &str)>> = HashMap::new();

@@ -1,4 +1,4 @@
-//! One owner: what a leader that is cut off may no longer do.
+//! Checks that a deposed leader stops acting as leader, even if it is partitioned.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -7,16 +7,18 @@ use crate::{
     history::{Event, History, Operation},
 };
 
-/// For so long an older leader may still say that it acts after a newer one did. Its licence ends a
-/// second after it last heard a majority; whoever hears of two drops what the older one says. Three
-/// of them: the nodes share their processors with others.
+/// The time for which an old leader may still claim leadership after a newer leader was observed.
+///
+/// A leader lease expires 1 s after the last contact with a quorum, and a node that hears from two
+/// leaders ignores the older one. The grace period is three times the lease because the nodes share
+/// CPUs with other processes.
 const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Checks that no node says that it acts for a group, being asked [`STALE_LEADER_GRACE_PERIOD`] or more after another
-/// has said so in a newer term. Counts what nodes said.
+/// Checks that no node claims to lead a group once a newer term's leader has been known for
+/// `STALE_LEADER_GRACE_PERIOD`. Counts leadership claims.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("owner");
-    // Of each group the terms that were seen to act, each when it was first seen.
+    // For each group, record the terms that had a leader and when each was first observed.
     let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
     for Event { at, operation, .. } in &history.events {
         let Operation::Leadership { node, requested_at, groups } = operation else { continue };
@@ -62,7 +64,7 @@ mod tests {
             leadership_event(2_000, 1, 3),
             leadership_event(8_000, 2, 4),
         ];
-        // For a moment both may think so.
+        // Both nodes may claim leadership during the grace period.
         assert!(check(&History { events: events.clone() }).passed());
         let mut stale = events;
         stale.push(leadership_event(9_000, 1, 3));

@@ -1,4 +1,4 @@
-//! Everything that goes in comes out: lost, back after acknowledgement, unexpected.
+//! Total-queue check: every accepted message is delivered, and nothing else is.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// What became of a sending.
+/// The destination and outcome of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SendRecord {
     mailbox: MailboxNumber,
@@ -20,13 +20,15 @@ struct SendRecord {
     outcome: Phase,
 }
 
-/// Checks that
-/// * each accepted message was seen by its recipient,
-/// * what was seen had been sent, to that mailbox, with that priority, content and sender, and had
-///   not certainly been refused,
-/// * a message has one number, until the cluster is made anew of a backup, and a number one message,
-/// * no reading that began after the answer to a message's acknowledgement showed it,
-/// * nothing is pending at the end.
+/// Checks that the mailboxes deliver exactly the messages that were sent.
+///
+/// * Every accepted message was delivered.
+/// * Every delivered message was sent with that mailbox, priority, content and sender, and was not
+///   definitely rejected.
+/// * Each sequence number belongs to one message. Each message has one sequence number, unless the
+///   cluster was restored from a backup.
+/// * No message appears in a read that started after its acknowledgement was confirmed.
+/// * No message is pending at the end.
 ///
 /// Counts accepted messages.
 pub fn check(history: &History) -> CheckResult {
@@ -41,7 +43,7 @@ struct QueueChecker {
     result: CheckResult,
     sends: BTreeMap<MessageNumber, SendRecord>,
     delivered: HashMap<MessageNumber, u64>,
-    /// Those of `seen` that have the same number for good.
+    /// The sequence number of each message delivered since the last restore.
     seq_by_message: HashMap<MessageNumber, u64>,
     message_by_seq: HashMap<(MailboxNumber, u8, u64), Option<MessageNumber>>,
     acknowledged_at: HashMap<(MailboxNumber, MessageNumber), Duration>,
@@ -78,7 +80,7 @@ impl QueueChecker {
                 }
             }
             (Operation::Deliver { .. }, _) => self.on_delivery(&event.operation),
-            // What it has lost is new to it where it is sent again.
+            // A message that a restore lost gets a new sequence number if its sender retries it.
             (Operation::Fault { fault: Fault::Restore { .. }, .. }, _) => {
                 self.seq_by_message.clear()
             }
@@ -103,7 +105,7 @@ impl QueueChecker {
         if *first_message != *message {
             self.result.add_anomaly(Anomaly::SeqReused { mailbox, priority, seq });
         }
-        // A refusal that is recorded later than the delivery is found at the end.
+        // Rejections are checked in `finish`, because one may be recorded after the delivery.
         let lookup = message.and_then(|message| Some((message, *self.sends.get(&message)?)));
         let Some((message, send)) = lookup else {
             self.result.add_anomaly(Anomaly::Unexpected { mailbox, priority, seq });
@@ -153,7 +155,7 @@ impl QueueChecker {
             }
             self.result.checked_count += u64::from(send.outcome == Phase::Ok);
         }
-        // A run that never looked into its mailboxes at the end has not shown that they are empty.
+        // Without a final read of every mailbox, the run cannot show that they were drained.
         let lacks_final_read = history.events.iter().any(|event| match &event.operation {
             Operation::Send { mailbox, .. } => !self.final_reads.contains(mailbox),
             _ => false,
@@ -257,7 +259,7 @@ mod tests {
         let Operation::Deliver { mailbox, read_id, priority, seq, message, .. } =
             delivery(A, 100, 3, 1, 12)
         else {
-            unreachable!("a delivery");
+            unreachable!("`delivery` returns a `Deliver` operation");
         };
         let tampered = Operation::Deliver {
             mailbox,
@@ -314,7 +316,10 @@ mod tests {
         let lost = without_op(valid_history(), |operation| {
             matches!(operation, Operation::Deliver { message: Some(MessageNumber(24)), .. })
         });
-        assert!(!check(&lost).passed() && !has_anomaly_so_far(&lost), "it may still come");
+        assert!(
+            !check(&lost).passed() && !has_anomaly_so_far(&lost),
+            "a missing message should not fail an unfinished run"
+        );
         let duplicate =
             replace_op(valid_history(), &delivery(A, 101, 1, 1, 10), delivery(A, 101, 1, 7, 10));
         assert!(has_anomaly_so_far(&duplicate));

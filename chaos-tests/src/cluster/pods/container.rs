@@ -1,4 +1,4 @@
-//! One container: its files, its process, what is asked within it.
+//! Runs a single container: builds its file system, starts its process and executes commands in it.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,8 @@ use anyhow::{Context as _, Result, ensure};
 use super::manifest::PodSecurityContext;
 use crate::cluster::{READY_TIMEOUT, process::Process, run_checked};
 
-/// Mounts what the container sees on its root folder, `SOURCE PLACE ro|rw` each up to a `--`, and becomes its first process.
+/// The shell script that sets up a container's mounts and then becomes its first process. Its
+/// arguments are the root directory, `SOURCE TARGET ro|rw` triples, `--` and the command.
 const START_SCRIPT: &str = r#"
 set -e
 root=$1; shift
@@ -31,15 +32,15 @@ mount -t proc proc "$root/proc"
 mount -o remount,bind,ro "$root"
 exec env -i "$@"
 "#;
-/// The program of the image.
+/// The path of the `heliograph` binary in the image.
 pub(super) const BINARY_PATH: &str = "/usr/bin/heliograph";
 
-/// What a container is started from, however often.
+/// Everything needed to start or restart a container.
 #[derive(Debug)]
 pub(super) struct ContainerInstance {
-    /// The network namespace of its pod.
+    /// The network namespace of the container's pod.
     pub(super) netns: String,
-    /// Its root folder, a copy of the image's.
+    /// The container's root directory, which is a copy of the image.
     pub(super) root: PathBuf,
     pub(super) mounts: Vec<BindMount>,
     pub(super) environment: BTreeMap<String, String>,
@@ -48,31 +49,34 @@ pub(super) struct ContainerInstance {
     pub(super) log: PathBuf,
 }
 
-/// What lies where in a container.
+/// A file or directory that is mounted into a container.
 #[derive(Debug)]
 pub(super) struct BindMount {
     pub(super) source: PathBuf,
-    /// From the container's root on.
+    /// The absolute path inside the container.
     pub(super) target: String,
     pub(super) is_writable: bool,
 }
 
 impl ContainerInstance {
-    /// Makes the places where something is mounted: its root cannot be written to later.
+    /// Creates the mount points in advance, because the root file system is read-only once the
+    /// container runs.
     pub(super) fn create_mount_points(&self) -> Result<()> {
         for BindMount { source, target, .. } in &self.mounts {
             let target = self.root.join(target.trim_start_matches('/'));
             if source.is_dir() {
                 fs::create_dir_all(&target)?;
             } else {
-                fs::create_dir_all(target.parent().context("a file is in a folder")?)?;
+                fs::create_dir_all(
+                    target.parent().context("the mount point has no parent directory")?,
+                )?;
                 fs::write(&target, "")?;
             }
         }
         Ok(())
     }
 
-    /// Starts it. The process is the one around it, which ends as the container does.
+    /// Starts the container. Returns the wrapper process, which exits when the container does.
     pub(super) fn start(&self) -> Result<Process> {
         let log = fs::File::options().create(true).append(true).open(&self.log)?;
         let PodSecurityContext { run_as_user: user, run_as_group: group, fs_group } =
@@ -95,7 +99,8 @@ impl ContainerInstance {
         Process::spawn(command.stdout(log.try_clone()?).stderr(log))
     }
 
-    /// Runs it to its end, which has to be a good one; answers what it prints.
+    /// Runs the container until it exits and returns its output. Fails if the exit status is
+    /// nonzero.
     pub(super) async fn run_to_completion(&self) -> Result<String> {
         let mut process = self.start()?;
         process.wait_for_exit(READY_TIMEOUT).await?;
@@ -104,7 +109,7 @@ impl ContainerInstance {
         Ok(output)
     }
 
-    /// Runs a command of the image in the running container, as `kubectl exec` does; answers what it prints.
+    /// Runs a command in the running container, like `kubectl exec`, and returns its stdout.
     pub(super) async fn exec<A: AsRef<OsStr> + Debug>(
         &self,
         pid: u32,
@@ -119,14 +124,14 @@ impl ContainerInstance {
             .args(["--mount", "--net", "--pid", "--root", "--wd"]);
         command.arg(format!("--setuid={user}")).arg(format!("--setgid={group}"));
         command.arg(program).args(args).envs(&self.environment);
-        let output = command.output().await.context("nsenter cannot be run")?;
+        let output = command.output().await.context("cannot run `nsenter`")?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         ensure!(output.status.success(), "{program} {args:?}: {}", text(&output.stderr));
         Ok(text(&output.stdout))
     }
 }
 
-/// Makes the image of a build, as the Dockerfile does.
+/// Builds the image's root file system from a binary, in the same way as the Dockerfile.
 pub(super) fn build_image(program: &Path, root: &Path) -> Result<()> {
     run_checked(
         Command::new(Path::new(super::manifest::WORKSPACE_DIR).join(".ci/image"))
@@ -135,14 +140,14 @@ pub(super) fn build_image(program: &Path, root: &Path) -> Result<()> {
     )
 }
 
-/// A folder that a group may write to, and owns what is made in it: as Kubernetes hands over a volume.
+/// Creates a group-writable, setgid volume directory, as Kubernetes does for `fsGroup`.
 pub(super) fn create_volume_dir(dir: &Path, group: u32) -> Result<()> {
     fs::create_dir_all(dir)?;
     chown(dir, None, Some(group))?;
     Ok(fs::set_permissions(dir, fs::Permissions::from_mode(0o2775))?)
 }
 
-/// Writes a file of a secret or a configuration, which a group may read.
+/// Writes a file of a Secret or ConfigMap volume with the given mode and group.
 pub(super) fn write_volume_file(path: &Path, content: &[u8], mode: u32, group: u32) -> Result<()> {
     fs::write(path, content)?;
     chown(path, None, Some(group))?;

@@ -1,5 +1,8 @@
-//! The kubelet of all hosts of a real control plane (`.ci/kubernetes`): `helm` speaks to its API server, its controllers make
-//! and delete pods, and here those run that its scheduler has given a host. Secrets stay files of this program.
+//! Acts as the kubelet of every host for a real Kubernetes control plane, started by
+//! `.ci/kubernetes`.
+//!
+//! `helm` talks to the API server, and the controllers create and delete pods. This module runs the
+//! pods that the scheduler has assigned to a host. Secrets remain local files.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,18 +25,18 @@ use super::{
 };
 use crate::history::{Fault, Phase};
 
-/// Between two looks at the pods: each starts a `kubectl`.
+/// The interval between polls of the pod list. Each poll spawns `kubectl`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// As long as `helm` waits.
+/// Maximum time for pods to reach the desired state. Equals the default timeout of `helm`.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A control plane, and what it was told.
+/// A Kubernetes control plane and the pod status that was reported to it.
 #[derive(Debug)]
 pub(super) struct ControlPlane {
     kubeconfig: PathBuf,
-    /// Whether a pod was said to be ready.
+    /// The last readiness reported for each pod, by ordinal.
     reported_ready: BTreeMap<u16, bool>,
-    /// Pods that were deleted, and are to come back.
+    /// Pods that were deleted and are waiting to be recreated.
     restarting: BTreeSet<u16>,
 }
 
@@ -66,7 +69,7 @@ impl ControlPlane {
         self.kubectl(&["patch", "pod", pod, "--subresource=status", "-p", &status], "").map(drop)
     }
 
-    /// Makes a claim that pods on all hosts can read, and its volume.
+    /// Creates a volume and a claim that pods on all hosts can read.
     pub(super) fn create_shared_claim(&self, name: &str) -> Result<()> {
         let (size, modes) = (json!({ "storage": "1Gi" }), ["ReadOnlyMany"]);
         let volume =
@@ -83,19 +86,19 @@ impl ControlPlane {
 }
 
 impl PodCluster {
-    /// Whether a real control plane decides.
+    /// Returns `true` if a real Kubernetes control plane manages the pods.
     pub fn has_control_plane(&self) -> bool {
         self.control_plane.is_some()
     }
 
     fn control_plane_mut(&mut self) -> Result<&mut ControlPlane> {
-        self.control_plane.as_mut().context("there is no control plane")
+        self.control_plane.as_mut().context("no Kubernetes control plane is configured")
     }
 
-    /// The zone of the host that the scheduler has given a pod.
+    /// Returns the zone of the host that a pod was scheduled on.
     ///
     /// # Errors
-    /// When it has none.
+    /// Returns an error if the pod is not scheduled or its host has no zone label.
     pub fn zone(&mut self, ordinal: u16) -> Result<String> {
         let pod = self.control_plane_mut()?.get(&format!("pod/{RELEASE_NAME}-{ordinal}"))?;
         let host = self
@@ -104,10 +107,11 @@ impl PodCluster {
         Ok(expect_str(&host["metadata"]["labels"]["topology.kubernetes.io/zone"])?.to_owned())
     }
 
-    /// Asks for a pod's end as `kubectl drain` does; [`Self::wait_for_rollout`] carries it out.
+    /// Requests a pod's eviction, like `kubectl drain`. Call [`Self::wait_for_rollout`] to carry it
+    /// out.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// Returns an error if the API server rejects the eviction.
     pub fn evict(&mut self, ordinal: u16) -> Result<()> {
         let name = self.release.pod_name(ordinal);
         let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{name}/eviction");
@@ -118,10 +122,10 @@ impl PodCluster {
             .map(drop)
     }
 
-    /// Does what the control plane says until the release's pods are ready, and there are no others.
+    /// Syncs pods with the control plane until exactly the release's pods exist and are ready.
     ///
     /// # Errors
-    /// When that takes too long, or a pod cannot be run.
+    /// Returns an error on timeout or if a pod cannot be run.
     pub async fn wait_for_rollout(&mut self) -> Result<()> {
         self.sync_until(|pods| {
             let desired = pods.release.ordinals().map(|ordinal| (ordinal, true)).collect();
@@ -132,7 +136,7 @@ impl PodCluster {
         .await
     }
 
-    /// Runs `helm` with this input, and does what the control plane says meanwhile.
+    /// Runs `helm` with `input` on stdin, and syncs pods with the control plane until it exits.
     pub(super) async fn helm(&mut self, args: &[&str], input: String) -> Result<()> {
         let mut command = self.control_plane_mut()?.command("helm", args)?;
         let helm = spawn_blocking(move || run_with_input(&mut command, input.as_bytes()));
@@ -144,7 +148,9 @@ impl PodCluster {
         let deadline = Instant::now() + SYNC_TIMEOUT;
         while Instant::now() < deadline {
             let pods = self.control_plane_mut()?.get("pods")?;
-            for pod in pods["items"].as_array().context("no list of pods")? {
+            for pod in
+                pods["items"].as_array().context("`kubectl get pods` did not return a list")?
+            {
                 if pod["spec"]["nodeName"].is_string() {
                     self.sync_pod(pod).await?;
                 }
@@ -155,10 +161,13 @@ impl PodCluster {
             sleep(POLL_INTERVAL).await;
         }
         let events = self.control_plane_mut()?.kubectl(&["events", "--types=Warning"], "")?;
-        bail!("pods are not as wanted after {SYNC_TIMEOUT:?}: {}", String::from_utf8_lossy(&events))
+        bail!(
+            "pods did not reach the desired state within {SYNC_TIMEOUT:?}: {}",
+            String::from_utf8_lossy(&events)
+        )
     }
 
-    /// Starts or ends a pod, and tells how it does.
+    /// Starts or stops a pod to match the control plane, and reports the pod's status.
     async fn sync_pod(&mut self, pod: &Value) -> Result<()> {
         let (metadata, spec) = (&pod["metadata"], PodSpec::deserialize(&pod["spec"])?);
         let name = expect_str(&metadata["name"])?;
@@ -181,7 +190,7 @@ impl PodCluster {
                     let restarting = &mut self.control_plane_mut()?.restarting;
                     ensure!(
                         restarting.is_empty(),
-                        "{name} is deleted while {restarting:?} are away"
+                        "pod {name} was deleted while pods {restarting:?} were still restarting"
                     );
                     restarting.insert(ordinal);
                     self.stop_for_restart(ordinal).await?;
@@ -196,7 +205,8 @@ impl PodCluster {
                 .kubectl(&["delete", "pod", name, "--force", "--wait=false"], "")
                 .map(drop);
         }
-        // Not one that was ended here, and is yet to be deleted.
+        // Start only pending pods. A pod that was stopped locally and awaits deletion must not
+        // restart.
         if pod["status"]["phase"] == "Pending" && !self.running.contains_key(&ordinal) {
             for map in spec.volumes.iter().filter_map(|volume| volume.config_map.as_ref()) {
                 let config_map =
@@ -219,5 +229,5 @@ impl PodCluster {
 }
 
 fn expect_str(value: &Value) -> Result<&str> {
-    value.as_str().with_context(|| format!("{value} is no text"))
+    value.as_str().with_context(|| format!("expected a string, found {value}"))
 }

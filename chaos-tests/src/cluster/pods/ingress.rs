@@ -1,4 +1,4 @@
-//! What clients speak to in front of a Service: it ends their connection, and brings it by TLS to a pod that is ready.
+//! A minimal ingress that accepts plaintext connections and forwards them over TLS to a ready pod.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use super::pod::Endpoints;
 use crate::wire::TlsMode;
 
-/// Takes clients in until it is dropped.
+/// A running ingress. It accepts connections until it is dropped.
 #[derive(Debug)]
 pub(super) struct Ingress {
     pub(super) address: SocketAddr,
@@ -28,7 +28,8 @@ impl Drop for Ingress {
 }
 
 impl Ingress {
-    /// Begins at this address. Pods have the certificate of `host`, of an authority with this certificate (PEM).
+    /// Starts listening on `listen_ip`. Pods must present a certificate for `host` that is signed
+    /// by the certificate authority in `ca_pem`.
     pub(super) async fn start(
         listen_ip: IpAddr,
         port: u16,
@@ -39,9 +40,9 @@ impl Ingress {
         let listener = TcpListener::bind((listen_ip, 0)).await?;
         let address = listener.local_addr()?;
         let TlsMode::Tls(connector) = TlsMode::from_ca_pem(ca_pem)? else {
-            unreachable!("who trusts somebody speaks TLS")
+            unreachable!("`from_ca_pem` always returns `TlsMode::Tls`")
         };
-        let name = ServerName::try_from(host.to_owned()).context("no name of a host")?;
+        let name = ServerName::try_from(host.to_owned()).context("invalid host name")?;
         let task = tokio::spawn(serve(listener, port, connector, name, endpoints.subscribe()));
         Ok(Self { address, task })
     }
@@ -58,7 +59,7 @@ async fn serve(
         let Ok((mut client, _)) = listener.accept().await else { continue };
         let pod = {
             let ready = endpoints.borrow();
-            // Who finds no pod is hung up on.
+            // If no pod is ready, the client's connection is closed.
             ready.values().nth(round_robin % ready.len().max(1)).copied()
         };
         let (Some(pod), connector, name) = (pod, connector.clone(), name.clone()) else { continue };
@@ -70,7 +71,7 @@ async fn serve(
                 let mut pod = connector.connect(name, pod).await?;
                 copy_bidirectional(&mut client, &mut pod).await
             };
-            // However it ends, both sides see that.
+            // Ignore the result, because both sides see their connection close in any case.
             let _result: std::io::Result<_> = forward.await;
         });
     }

@@ -1,4 +1,4 @@
-//! What `helm` makes of the chart, as far as it says how pods run.
+//! Renders the Helm chart and parses the parts of its manifests that are needed to run pods.
 
 use std::{
     collections::BTreeMap,
@@ -14,23 +14,23 @@ use serde_json::Value;
 
 use super::{NAMESPACE, RELEASE_NAME};
 
-/// The workspace this program was built from.
+/// The root directory of the workspace that this program was built from.
 pub(super) const WORKSPACE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// The chart in it.
+/// The directory of the Helm chart.
 pub(super) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
-/// Where `.ci/run` installs `helm`, and what reads YAML.
+/// The directory in which `.ci/run` installs `helm` and the Python YAML parser.
 const PYTHON_PACKAGES_DIR: &str = "target/interop/python";
-/// YAML documents to one JSON array.
+/// A Python script that converts a stream of YAML documents to one JSON array.
 const YAML_TO_JSON_SCRIPT: &str = "import json, sys, yaml; json.dump([part for part in yaml.safe_load_all(sys.stdin) if part], sys.stdout)";
-/// The label that Kubernetes gives each pod of a StatefulSet: its number.
+/// The field path of the label that holds a StatefulSet pod's ordinal.
 const POD_INDEX_FIELD: &str = "metadata.labels['apps.kubernetes.io/pod-index']";
 
-/// What the chart is to do, and the files that its pods read.
+/// A rendered Helm release: its StatefulSet, test pod and ConfigMaps.
 #[derive(Clone, Debug)]
 pub struct HelmRelease {
     pub(super) stateful_set: StatefulSet,
     pub(super) values: Value,
-    /// The pod of `helm test`.
+    /// The pod that `helm test` runs.
     pub(super) test_pod: Option<PodSpec>,
     pub(super) config_maps: BTreeMap<String, BTreeMap<String, String>>,
 }
@@ -70,7 +70,7 @@ pub(super) struct StatefulSetSpec {
     pub(super) replicas: u16,
     pub(super) ordinals: Ordinals,
     pod_management_policy: String,
-    /// As it came: a change of it, whatever it is, means new pods.
+    /// The pod template, kept unparsed so that any change to it triggers a rolling update.
     template: Value,
     pub(super) volume_claim_templates: Vec<PersistentVolumeClaim>,
 }
@@ -85,7 +85,7 @@ pub(super) struct PersistentVolumeClaim {
     pub(super) metadata: ObjectMeta,
 }
 
-/// How a pod runs.
+/// The supported subset of a Kubernetes pod spec.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct PodSpec {
@@ -168,7 +168,7 @@ pub(super) struct ExecAction {
     pub(super) command: Vec<String>,
 }
 
-/// With Kubernetes' own defaults.
+/// An HTTP probe. Omitted fields take the Kubernetes defaults.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Probe {
@@ -243,22 +243,23 @@ pub(super) struct KeyToPath {
 pub(super) struct SecretVolumeSource {
     pub(super) secret_name: String,
     pub(super) default_mode: u32,
-    /// These keys alone.
+    /// If set, only these keys of the secret are mounted.
     pub(super) items: Option<Vec<KeyToPath>>,
     #[serde(default)]
     pub(super) optional: bool,
 }
 
 impl HelmRelease {
-    /// Has `helm` make the chart's manifests of these values.
+    /// Renders the chart with the given values, using `helm template`.
     ///
     /// # Errors
-    /// When there is no `helm`, it refuses the values, or a pod wants something that is not known here.
+    /// Returns an error if `helm` is missing or rejects the values, or if the manifests use an
+    /// unsupported feature.
     pub fn render(values: &Value) -> Result<Self> {
         let mut helm = tool_command("helm")?;
         helm.args(["template", RELEASE_NAME, "--namespace", NAMESPACE, "--values", "-"])
             .arg(CHART_DIR);
-        // JSON is YAML.
+        // `helm` accepts the values as JSON, which is a subset of YAML.
         let yaml = run_with_input(&mut helm, values.to_string().as_bytes())?;
         let json =
             run_with_input(tool_command("python3")?.args(["-c", YAML_TO_JSON_SCRIPT]), &yaml)?;
@@ -282,42 +283,42 @@ impl HelmRelease {
         ensure!(sets.is_empty(), "the chart has several StatefulSets");
         ensure!(
             stateful_set.spec.pod_management_policy == "Parallel",
-            "only Parallel is known here"
+            "only podManagementPolicy: Parallel is supported"
         );
         Ok(Self { stateful_set, values: values.clone(), test_pod, config_maps })
     }
 
-    /// How its pods run.
+    /// Returns the pod spec from the StatefulSet's template.
     pub(super) fn pod_spec(&self) -> Result<PodSpec> {
         let spec = self.stateful_set.spec.template["spec"].clone();
-        serde_json::from_value(spec).context("a pod of the chart wants what is not known here")
+        serde_json::from_value(spec).context("the chart's pod spec uses an unsupported feature")
     }
 
-    /// Whether pods of this one may go on under the other.
+    /// Returns `true` if both releases have the same pod template, so that no pod needs to restart.
     pub(super) fn has_same_template(&self, other: &Self) -> bool {
         self.stateful_set.spec.template == other.stateful_set.spec.template
     }
 
-    /// The numbers of its pods.
+    /// Returns the ordinals of the release's pods.
     pub(super) fn ordinals(&self) -> std::ops::Range<u16> {
         let start = self.stateful_set.spec.ordinals.start;
         start..start + self.stateful_set.spec.replicas
     }
 
-    /// The name of a pod.
+    /// Returns the name of the pod with the given ordinal.
     pub(super) fn pod_name(&self, ordinal: u16) -> String {
         format!("{}-{ordinal}", self.stateful_set.metadata.name)
     }
 }
 
 impl Container {
-    /// Its port of this name.
+    /// Returns the number of the container port called `name`.
     pub(super) fn port(&self, name: &str) -> Result<u16> {
         let port = self.ports.iter().find(|port| port.name == name);
-        Ok(port.with_context(|| format!("the container has no port {name}"))?.container_port)
+        Ok(port.with_context(|| format!("the container has no port named {name}"))?.container_port)
     }
 
-    /// What the pod of this number and id finds in its environment.
+    /// Returns the container's environment variables in the pod with the given ordinal and UID.
     pub(super) fn environment(
         &self,
         ordinal: Option<u16>,
@@ -328,12 +329,12 @@ impl Container {
             let value = match (&variable.value, &variable.value_from) {
                 (Some(value), None) => expand_vars(value, &vars),
                 (None, Some(source)) if source.field_ref.field_path == POD_INDEX_FIELD => {
-                    ordinal.context("the pod has no number")?.to_string()
+                    ordinal.context("the pod has no ordinal")?.to_string()
                 }
                 (None, Some(source)) if source.field_ref.field_path == "metadata.uid" => {
                     uid.to_owned()
                 }
-                _ => bail!("{variable:?} is not known here"),
+                _ => bail!("unsupported environment variable source: {variable:?}"),
             };
             vars.insert(variable.name.clone(), value);
         }
@@ -342,7 +343,7 @@ impl Container {
 }
 
 impl VolumeMount {
-    /// Which file of its volume it is; none for all of it.
+    /// Returns the path within the volume to mount, or `None` to mount the whole volume.
     pub(super) fn resolve_sub_path(
         &self,
         environment: &BTreeMap<String, String>,
@@ -352,13 +353,13 @@ impl VolumeMount {
     }
 }
 
-/// Puts in the values of `$(NAME)`, for those that are known.
+/// Expands `$(NAME)` references in `text`. References to unknown variables are left unchanged.
 pub(super) fn expand_vars(text: &str, vars: &BTreeMap<String, String>) -> String {
     vars.iter()
         .fold(text.to_owned(), |text, (name, value)| text.replace(&format!("$({name})"), value))
 }
 
-/// A program, also one of those that `.ci/run` installs.
+/// Returns a command whose search paths include the tools that `.ci/run` installs.
 pub(super) fn tool_command(name: &str) -> Result<Command> {
     let packages = Path::new(WORKSPACE_DIR).join(PYTHON_PACKAGES_DIR);
     let prepend_path = |variable: &str, first: PathBuf| {
@@ -372,7 +373,7 @@ pub(super) fn tool_command(name: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// What a program makes of this.
+/// Runs a command with `input` on stdin and returns its stdout.
 pub(super) fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<u8>> {
     let name = command.get_program().to_string_lossy().into_owned();
     let mut child = command
@@ -380,9 +381,9 @@ pub(super) fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("{name} cannot be run: `.ci/run` installs it"))?;
-    // It reads all before it writes.
-    child.stdin.take().context("its input is a pipe")?.write_all(input)?;
+        .with_context(|| format!("cannot run {name}: install it with `.ci/run`"))?;
+    // This cannot deadlock, because these tools read all input before they write output.
+    child.stdin.take().context("the child's stdin is not a pipe")?.write_all(input)?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(output.stdout)

@@ -1,9 +1,12 @@
-//! The pods of the Helm chart on this machine, as Kubernetes would run them: what `helm` makes of the chart is read, and its
-//! StatefulSet carried out. Each pod has its own network, mounts and processes, the image's files and no others, the
-//! environment, volumes, user, probes and end that the chart gives it, and another address each time it is made.
+//! Runs the Helm chart's pods on the local machine, emulating Kubernetes.
 //!
-//! What Kubernetes does beside that is not here: no scheduler, no limits, no policies, unless a real control plane is
-//! given. Needs to be root, `ip` and `helm`.
+//! This module renders the chart with `helm` and runs its StatefulSet. Each pod has its own
+//! network, mount and PID namespaces and sees only the image's files. It gets the chart's
+//! environment, volumes, user, probes and termination settings, and a new IP address whenever it is
+//! recreated.
+//!
+//! Scheduling, resource limits and policies are not emulated, unless a real control plane is used.
+//! Requires root, `ip` and `helm`.
 
 mod container;
 mod control_plane;
@@ -38,13 +41,13 @@ use self::{
 use super::{READY_TIMEOUT, run_checked};
 use crate::history::{Fault, NEMESIS_PROCESS, Operation, Phase, Recorder};
 
-/// What the release of the chart is called, and where it is installed.
+/// The name of the Helm release. It is installed in the Kubernetes namespace `NAMESPACE`.
 const RELEASE_NAME: &str = "heliograph";
 const NAMESPACE: &str = "relay";
-/// The port at which clients reach a pod.
+/// The name of the container port that serves clients.
 const CLIENT_PORT_NAME: &str = "https";
 
-/// Pods that run, and all that they stand on. They are gone when it is dropped.
+/// The running pods of a Helm release, with their network and volumes. Dropping it stops the pods.
 #[derive(Debug)]
 pub struct PodCluster {
     release: HelmRelease,
@@ -53,19 +56,21 @@ pub struct PodCluster {
     endpoints: Endpoints,
     running: BTreeMap<u16, Pod>,
     ingress: Option<Ingress>,
-    /// The numbers of all pods that there were.
+    /// The ordinals of all pods that have ever been created.
     ordinals: BTreeSet<u16>,
-    /// What is done to nodes is taken down here.
+    /// Records pod stops, kills and restarts in the history.
     recorder: Recorder,
-    /// Who decides which pods there are, where this program does not.
+    /// The real control plane that manages the pods, or `None` if this program emulates it.
     control_plane: Option<ControlPlane>,
 }
 
 impl PodCluster {
-    /// Gets ready to run pods of this build, with all that is kept below `dir`; under the control plane of `kubeconfig`, if any.
+    /// Prepares to run pods from `binary`, with all files under `dir`. If `kubeconfig` is given,
+    /// its control plane manages the pods.
     ///
     /// # Errors
-    /// When this program is not in a [namespace with mounts](crate::namespace::enter_with_mounts) of its own.
+    /// Returns an error if the image cannot be built, or if this process is not in a [private mount
+    /// namespace](crate::namespace::enter_with_mounts).
     pub fn new(
         binary: &Path,
         dir: &Path,
@@ -87,37 +92,42 @@ impl PodCluster {
         })
     }
 
-    /// The full name of a pod, by which others reach it.
+    /// Returns the fully qualified DNS name of a pod.
     pub fn hostname(ordinal: u16) -> String {
         format!("{RELEASE_NAME}-{ordinal}.{RELEASE_NAME}-peers.{NAMESPACE}.svc.cluster.local")
     }
 
-    /// Puts a file into a secret, as `kubectl create secret` does; pods find it when they are made.
+    /// Stores a file in a secret, like `kubectl create secret`. Only pods created afterward see it.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn put_secret(&self, secret: &str, key: &str, content: &[u8]) -> Result<()> {
         let dir = self.dir.join("secrets").join(secret);
         fs::create_dir_all(&dir)?;
         Ok(fs::write(dir.join(key), content)?)
     }
 
-    /// Begins to take clients in, who need no TLS; answers where. Pods have to have the certificate of `host` by this authority.
+    /// Starts an ingress that accepts plaintext client connections, and returns its address. Pods
+    /// must present a certificate for `host` that is signed by `ca_pem`.
     ///
     /// # Errors
-    /// When the certificate is none.
+    /// Returns an error if `ca_pem` or `host` is invalid, or the listener cannot be bound.
     pub async fn expose(&mut self, host: &str, ca_pem: &[u8]) -> Result<SocketAddr> {
         let pod = self.release.pod_spec()?;
-        let port =
-            pod.containers.first().context("a pod has a container")?.port(CLIENT_PORT_NAME)?;
+        let port = pod
+            .containers
+            .first()
+            .context("the pod spec has no container")?
+            .port(CLIENT_PORT_NAME)?;
         let ingress = Ingress::start(GATEWAY, port, host, ca_pem, &self.endpoints).await?;
         Ok(self.ingress.insert(ingress).address)
     }
 
-    /// `helm install` or `upgrade`, with `--wait`: makes and ends pods until they are those of this release, all ready.
+    /// Applies a release like `helm upgrade --install --wait`. Creates and deletes pods until they
+    /// match the release and are all ready.
     ///
     /// # Errors
-    /// When a pod cannot be made, or is not ready in time.
+    /// Returns an error if a pod cannot be created or is not ready in time.
     pub async fn apply(&mut self, release: HelmRelease) -> Result<()> {
         let template_changed = !self.release.has_same_template(&release);
         let previous = std::mem::replace(&mut self.release, release);
@@ -133,13 +143,14 @@ impl PodCluster {
         let old: Vec<u16> =
             self.running.keys().copied().filter(|ordinal| desired.contains(ordinal)).collect();
         self.terminate_pods(&surplus).await?;
-        // Parallel: none waits for another.
+        // With the `Parallel` pod management policy, new pods do not wait for each other.
         for ordinal in desired.clone() {
             if !self.running.contains_key(&ordinal) {
                 self.create_pod(ordinal, &self.release.pod_spec()?).await?;
             }
         }
-        // Where the template changed one after the other, the last one first. It waits for those that it made, and no others.
+        // If the template changed, recreate pods one at a time, from the highest ordinal down. Like
+        // Kubernetes, wait only for the pods that were already updated.
         for ordinal in old.into_iter().rev().filter(|_| template_changed) {
             self.wait_ready_from(ordinal + 1).await?;
             self.recreate_pod(ordinal).await?;
@@ -147,10 +158,12 @@ impl PodCluster {
         self.wait_ready_from(0).await
     }
 
-    /// `helm uninstall`, and the nodes' claims are deleted. The history ends here: what follows is another cluster.
+    /// Runs `helm uninstall` and deletes the nodes' volume claims. Stops recording the history,
+    /// because later events belong to a different cluster.
     ///
     /// # Errors
-    /// When a pod does not end, or a claim went with the release.
+    /// Returns an error if a pod does not stop, or if uninstalling the release already deleted a
+    /// claim.
     pub async fn uninstall(&mut self) -> Result<()> {
         self.recorder = Recorder::new(Instant::now());
         self.release.stateful_set.spec.replicas = 0;
@@ -168,10 +181,11 @@ impl PodCluster {
         Ok(())
     }
 
-    /// Takes a backup within the first pod, and puts it into this folder of a claim that all pods can read; its keys into a secret.
+    /// Takes a backup inside the first pod. Moves it to `path` in a claim that all pods can read,
+    /// and stores its keys in `secret`.
     ///
     /// # Errors
-    /// When it cannot be taken.
+    /// Returns an error if the backup fails or cannot be moved.
     pub async fn back_up(&self, claim: &str, path: &str, secret: &str) -> Result<()> {
         let [to, keys] =
             ["--to=/var/lib/heliograph/taken", "--keys=/var/lib/heliograph/taken-keys"];
@@ -189,19 +203,19 @@ impl PodCluster {
         format!("data-{}", self.release.pod_name(ordinal))
     }
 
-    /// The folder of a claim's volume.
+    /// Returns the directory that backs a volume claim.
     fn claim_dir(&self, claim: &str) -> PathBuf {
         self.dir.join("volumes").join(claim)
     }
 
-    /// Deletes a pod, and waits for the one that the StatefulSet makes in its place.
+    /// Deletes a pod and waits until its replacement is ready.
     async fn recreate_pod(&mut self, ordinal: u16) -> Result<()> {
         self.stop_for_restart(ordinal).await?;
         self.create_pod(ordinal, &self.release.pod_spec()?).await?;
         self.wait_restarted(ordinal).await
     }
 
-    /// Ends a pod that is to come back.
+    /// Stops a pod that will be recreated, and records the stop in the history.
     async fn stop_for_restart(&mut self, ordinal: u16) -> Result<()> {
         self.record_fault(Phase::Invoke, Fault::Stop { node: ordinal });
         self.terminate_pods(&[ordinal]).await?;
@@ -209,16 +223,18 @@ impl PodCluster {
         Ok(())
     }
 
-    /// `kill -9` of a pod's container, and waits until it is there again.
+    /// Kills a pod's container with SIGKILL and waits until the pod is ready again.
     ///
     /// # Errors
-    /// When it does not run, or does not come back in time.
+    /// Returns an error if the container is not running or does not recover in time.
     pub async fn kill(&self, ordinal: u16) -> Result<()> {
         self.record_fault(Phase::Invoke, Fault::Kill { nodes: vec![ordinal] });
         self.pod(ordinal)?.kill()?;
         let mut endpoints = self.endpoints.subscribe();
         let removed = endpoints.wait_for(|ready| !ready.contains_key(&ordinal));
-        timeout(READY_TIMEOUT, removed).await.context("nobody noticed")??;
+        timeout(READY_TIMEOUT, removed)
+            .await
+            .context("the killed pod was not removed from the endpoints")??;
         self.record_fault(Phase::Ok, Fault::Kill { nodes: vec![ordinal] });
         self.wait_restarted(ordinal).await
     }
@@ -235,15 +251,15 @@ impl PodCluster {
         self.recorder.record(NEMESIS_PROCESS, phase, operation);
     }
 
-    /// Runs `heliograph` within a pod, as `kubectl exec` does; answers what it prints.
+    /// Runs `heliograph` inside a pod, like `kubectl exec`, and returns its stdout.
     ///
     /// # Errors
-    /// What it says when it fails.
+    /// Returns an error with the command's stderr if it fails.
     pub async fn exec_heliograph(&self, ordinal: u16, args: &[&str]) -> Result<String> {
         self.pod(ordinal)?.exec_heliograph(args).await
     }
 
-    /// Waits until all pods from this number on are ready.
+    /// Waits until all pods with an ordinal of at least `ordinal` are ready.
     async fn wait_ready_from(&self, ordinal: u16) -> Result<()> {
         let mut endpoints = self.endpoints.subscribe();
         let desired = || self.release.ordinals().filter(|pod| *pod >= ordinal);
@@ -254,19 +270,22 @@ impl PodCluster {
         }
         let ready = self.endpoints.borrow().keys().copied().collect::<Vec<_>>();
         let desired: Vec<u16> = desired().collect();
-        anyhow::bail!("of the pods {desired:?} only {ready:?} are ready after {READY_TIMEOUT:?}")
+        anyhow::bail!(
+            "expected pods {desired:?} to be ready after {READY_TIMEOUT:?}, but only {ready:?} \
+             are"
+        )
     }
 
-    /// Ends all pods in order.
+    /// Gracefully terminates all pods.
     ///
     /// # Errors
-    /// When one does not end.
+    /// Returns an error if a pod does not stop.
     pub async fn stop(mut self) -> Result<()> {
         let pods: Vec<u16> = self.running.keys().copied().collect();
         self.terminate_pods(&pods).await
     }
 
-    /// The log of each pod, over all its lives.
+    /// Returns the log file of each pod. A log spans all restarts of its pod.
     pub fn log_paths(&self) -> Vec<(u16, PathBuf)> {
         self.ordinals.iter().map(|ordinal| (*ordinal, self.log_path(*ordinal))).collect()
     }
@@ -276,14 +295,14 @@ impl PodCluster {
     }
 
     fn pod(&self, ordinal: u16) -> Result<&Pod> {
-        self.running.get(&ordinal).with_context(|| format!("there is no pod {ordinal}"))
+        self.running.get(&ordinal).with_context(|| format!("pod {ordinal} does not exist"))
     }
 
-    /// Ends these pods at the same time.
+    /// Terminates the given pods concurrently.
     async fn terminate_pods(&mut self, ordinals: &[u16]) -> Result<()> {
         let pods = ordinals.iter().map(|ordinal| {
             let pod = self.running.remove(ordinal);
-            pod.with_context(|| format!("there is no pod {ordinal}"))
+            pod.with_context(|| format!("pod {ordinal} does not exist"))
         });
         let pods: Vec<Pod> = pods.collect::<Result<_>>()?;
         let namespaces: Vec<String> = pods.iter().map(|pod| pod.netns.clone()).collect();
@@ -296,7 +315,7 @@ impl PodCluster {
 
     async fn create_pod(&mut self, ordinal: u16, spec: &PodSpec) -> Result<()> {
         let [container] = &spec.containers[..] else {
-            anyhow::bail!("a pod has one container here")
+            anyhow::bail!("only pods with exactly one container are supported")
         };
         let uid = self.network.next_uid();
         let (netns, address) = self.network.attach(&Self::hostname(ordinal))?;
@@ -316,7 +335,8 @@ impl PodCluster {
         Ok(())
     }
 
-    /// Makes the files of a container, in the pod of this network namespace, number and id.
+    /// Creates the root file system and volumes of a container in the pod with the given network
+    /// namespace, ordinal and UID.
     fn prepare_container(
         &self,
         spec: &PodSpec,
@@ -325,11 +345,11 @@ impl PodCluster {
         (ordinal, uid): (Option<u16>, &str),
     ) -> Result<ContainerInstance> {
         let environment = container.environment(ordinal, uid)?;
-        // No name of a namespace comes back.
+        // The directory is unique because namespace names are never reused.
         let dir = self.dir.join(netns).join(&container.name);
         let root = dir.join("root");
         fs::create_dir_all(&dir)?;
-        // Names of the same files: they are not written to.
+        // Hard links are safe because the image's files are never modified.
         run_checked(Command::new("cp").args(["-al"]).arg(self.dir.join("image")).arg(&root))?;
         let volumes = self.prepare_volumes(spec, ordinal, &self.dir.join(uid))?;
         let mut mounts = vec![BindMount {
@@ -339,11 +359,11 @@ impl PodCluster {
         }];
         for mount in &container.volume_mounts {
             let volume = volumes.get(&mount.name);
-            let volume = volume.with_context(|| format!("there is no volume {}", mount.name))?;
+            let volume = volume.with_context(|| format!("volume {} does not exist", mount.name))?;
             let source = mount
                 .resolve_sub_path(&environment)
                 .map_or(volume.clone(), |file| volume.join(file));
-            ensure!(source.exists(), "{} has no {}", mount.name, source.display());
+            ensure!(source.exists(), "volume {} does not contain {}", mount.name, source.display());
             mounts.push(BindMount {
                 source,
                 target: mount.mount_path.clone(),
@@ -363,7 +383,7 @@ impl PodCluster {
         Ok(instance)
     }
 
-    /// The folders of a pod's volumes.
+    /// Creates a pod's volumes and returns their directories by volume name.
     fn prepare_volumes(
         &self,
         spec: &PodSpec,
@@ -375,7 +395,7 @@ impl PodCluster {
         for claim in &self.release.stateful_set.spec.volume_claim_templates {
             let Some(ordinal) = ordinal else { break };
             let name = &claim.metadata.name;
-            // The same for each pod of this number.
+            // The claim outlives the pod and is reused by every pod with this ordinal.
             let volume = self.claim_dir(&format!("{name}-{}", self.release.pod_name(ordinal)));
             container::create_volume_dir(&volume, group)?;
             volumes.insert(name.clone(), volume);
@@ -395,19 +415,22 @@ impl PodCluster {
         Ok(volumes)
     }
 
-    /// What lies in a volume: names, contents, and who may read them.
+    /// Returns the name, content and permission bits of each file in a volume.
     fn volume_files(&self, volume: &Volume) -> Result<Vec<(String, Vec<u8>, u32)>> {
         if volume.empty_dir.is_some() {
             return Ok(Vec::new());
         }
         if let Some(map) = &volume.config_map {
-            let map =
-                self.release.config_maps.get(&map.name).context("there is no such ConfigMap")?;
+            let map = self
+                .release
+                .config_maps
+                .get(&map.name)
+                .context("the volume's ConfigMap does not exist")?;
             let files =
                 map.iter().map(|(name, text)| (name.clone(), text.clone().into_bytes(), 0o644));
             return Ok(files.collect());
         }
-        let secret = volume.secret.as_ref().context("a volume is of no kind")?;
+        let secret = volume.secret.as_ref().context("unsupported volume type")?;
         let dir = self.dir.join("secrets").join(&secret.secret_name);
         if !dir.exists() && secret.optional {
             return Ok(Vec::new());
@@ -419,7 +442,7 @@ impl PodCluster {
             return items.iter().map(file).collect();
         }
         let files = fs::read_dir(&dir)
-            .with_context(|| format!("there is no secret {}", secret.secret_name))?;
+            .with_context(|| format!("secret {} does not exist", secret.secret_name))?;
         let file = |entry: std::io::Result<fs::DirEntry>| {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();

@@ -1,4 +1,4 @@
-//! The network of pods: each has a namespace of its own, and an address that it loses with its end.
+//! The pod network. Each pod has its own network namespace and an IP address that is never reused.
 
 use std::{
     collections::BTreeMap,
@@ -13,27 +13,28 @@ use anyhow::{Context as _, Result};
 
 use crate::cluster::run_checked;
 
-/// Where the pods' network meets this program, which is the world outside.
+/// The address of this program on the pod network, through which external clients connect.
 pub(super) const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
 const BRIDGE: &str = "pods";
-/// `ip` keeps the names of network namespaces here.
+/// The directory in which `ip` stores named network namespaces.
 const NETNS_DIR: &str = "/run/netns";
 
-/// The network of pods, in a namespace of this program's own.
+/// A bridge network for pods, inside this program's private network namespace.
 #[derive(Debug)]
 pub(super) struct PodNetwork {
-    /// How many pods there were: no address comes back.
+    /// The number of pods created so far. Used to give each pod a new address.
     pod_count: u16,
-    /// What resolves names in each pod, in place of the cluster's name server.
+    /// The hosts file that is mounted into every pod as a substitute for cluster DNS.
     hosts_file: File,
     hosts_path: PathBuf,
     host_entries: BTreeMap<String, IpAddr>,
 }
 
 impl PodNetwork {
-    /// Makes the network; `hosts` is the file for its names.
+    /// Creates the bridge network and an empty hosts file at `hosts_path`.
     pub(super) fn new(hosts_path: &Path) -> Result<Self> {
-        // Of this mount namespace alone: the system's own stays as it is.
+        // The mount is private to this mount namespace, so the host's named namespaces are
+        // unaffected.
         std::fs::create_dir_all(NETNS_DIR)?;
         run_checked(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_DIR]))?;
         ip(&["link", "add", BRIDGE, "type", "bridge"])?;
@@ -49,17 +50,18 @@ impl PodNetwork {
         })
     }
 
-    /// The file with the names, as each pod has it in `/etc/hosts`.
+    /// Returns the path of the file that each pod mounts as `/etc/hosts`.
     pub(super) fn hosts_file(&self) -> &Path {
         &self.hosts_path
     }
 
-    /// An id for the next pod, in the shape of those that Kubernetes gives.
+    /// Returns a UID for the next pod, in the format that Kubernetes uses.
     pub(super) fn next_uid(&self) -> String {
         format!("00000000-0000-4000-8000-{:012x}", self.pod_count)
     }
 
-    /// Makes a namespace for a pod that has this name; answers what it is called and the pod's address.
+    /// Creates a network namespace for the pod with host name `name`. Returns the namespace's name
+    /// and the pod's address.
     pub(super) fn attach(&mut self, name: &str) -> Result<(String, IpAddr)> {
         self.pod_count += 1;
         let [high, low] = self.pod_count.to_be_bytes();
@@ -77,14 +79,15 @@ impl PodNetwork {
         Ok((netns, address))
     }
 
-    /// The end of a pod: nobody has its name and its address any more.
+    /// Deletes a pod's network namespace and its entry in the hosts file.
     pub(super) fn detach(&mut self, netns: &str, name: &str) -> Result<()> {
         self.host_entries.remove(name);
         self.write_hosts_file()?;
         ip(&["netns", "delete", netns])
     }
 
-    /// In its place: pods have the file itself. First longer, then cut: who reads meanwhile finds all names.
+    /// Rewrites the hosts file in place, because pods bind-mount it. Writes before truncating, so
+    /// that a concurrent reader never sees an empty file.
     fn write_hosts_file(&self) -> Result<()> {
         let mut text = String::from("127.0.0.1 localhost\n");
         for (name, address) in &self.host_entries {

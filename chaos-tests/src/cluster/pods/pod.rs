@@ -1,4 +1,5 @@
-//! One pod: its container is started again whenever it ends, asked how it does, and stopped in order.
+//! Supervises one pod like a kubelet: restarts its container, runs its probes and terminates it
+//! gracefully.
 
 use std::{
     collections::BTreeMap,
@@ -25,30 +26,32 @@ use crate::{
     wire::RestClient,
 };
 
-/// Before a container is started that has ended again, doubled each time; the first time it is started at once.
+/// The backoff before a container's second restart. It doubles with each further restart. The first
+/// restart is immediate.
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
-/// How long clients are still brought to a pod that is told to end: Services hear of it after a while.
+/// The time for which a terminating pod still receives new clients, to simulate the delay in
+/// updating Service endpoints.
 const ENDPOINT_REMOVAL_DELAY: Duration = Duration::from_secs(3);
-/// Between two looks at whether a process has ended.
+/// The interval between checks of whether the container has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// What is there for a killed process to be gone.
+/// Maximum time to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where the pods are that are ready, by their numbers.
+/// The addresses of the ready pods, by ordinal.
 pub(super) type Endpoints = Arc<watch::Sender<BTreeMap<u16, IpAddr>>>;
 
-/// A pod that runs.
+/// A running pod.
 #[derive(Debug)]
 pub(super) struct Pod {
     pub(super) netns: String,
     container: Arc<ContainerInstance>,
     shutdown: CancellationToken,
-    /// The container's first process, as this machine numbers it; none while there is none.
+    /// The host PID of the container's first process, or `None` while it is not running.
     pid: watch::Receiver<Option<u32>>,
     task: JoinHandle<Result<()>>,
 }
 
-/// What keeps a pod running.
+/// The task that keeps one pod running.
 struct Kubelet {
     ordinal: u16,
     address: IpAddr,
@@ -61,19 +64,19 @@ struct Kubelet {
     pid: watch::Sender<Option<u32>>,
 }
 
-/// Why a container is looked after no more.
+/// The reason why supervision of a container ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopReason {
-    /// It ended by itself.
+    /// The container exited by itself.
     Exited,
-    /// It says that it does not live.
+    /// The container failed its startup or liveness probe.
     Unhealthy,
-    /// The pod is to end.
+    /// The pod is being terminated.
     Terminated,
 }
 
 impl Pod {
-    /// Starts a pod and looks after it.
+    /// Starts a pod and spawns the task that supervises it.
     pub(super) fn start(
         (ordinal, address): (u16, IpAddr),
         container: ContainerInstance,
@@ -82,8 +85,13 @@ impl Pod {
         endpoints: &Endpoints,
     ) -> Result<Self> {
         let probe = |probe: &Option<Probe>| {
-            let probe = probe.as_ref().context("a node has all three probes")?;
-            ensure!(probe.success_threshold == 1, "one good answer is enough here");
+            let probe = probe
+                .as_ref()
+                .context("the container must have startup, liveness and readiness probes")?;
+            ensure!(
+                probe.success_threshold == 1,
+                "only probes with successThreshold: 1 are supported"
+            );
             Ok((probe.clone(), spec.port(&probe.http_get.port)?))
         };
         let probes = [&spec.startup_probe, &spec.liveness_probe, &spec.readiness_probe].map(probe);
@@ -105,22 +113,22 @@ impl Pod {
         Ok(Self { netns, container, shutdown, pid: pid_rx, task: tokio::spawn(kubelet.run()) })
     }
 
-    /// `kill -9` of the container, as the kernel does it that is short of memory.
+    /// Kills the container with SIGKILL, like the kernel's OOM killer.
     pub(super) fn kill(&self) -> Result<()> {
         signal(self.pid()?, Signal::KILL)
     }
 
-    /// Runs `heliograph` within, as `kubectl exec` does.
+    /// Runs `heliograph` inside the container, like `kubectl exec`.
     pub(super) async fn exec_heliograph(&self, args: &[&str]) -> Result<String> {
         self.container.exec(self.pid()?, BINARY_PATH, args).await
     }
 
     fn pid(&self) -> Result<u32> {
         let pid = *self.pid.borrow();
-        pid.context("the pod's container does not run")
+        pid.context("the pod's container is not running")
     }
 
-    /// Ends it as Kubernetes does: SIGTERM, and SIGKILL when its time is up.
+    /// Terminates the pod like Kubernetes: sends SIGTERM, then SIGKILL after the grace period.
     pub(super) async fn terminate(self) -> Result<()> {
         self.shutdown.cancel();
         self.task.await?
@@ -149,7 +157,7 @@ impl Kubelet {
         }
     }
 
-    /// Asks the container how it does until there is a reason to stop.
+    /// Runs the container's probes until it exits, becomes unhealthy or is terminated.
     async fn supervise(&self, process: &mut Process) -> Result<StopReason> {
         let [startup, liveness, readiness] = &self.probes;
         let mut ticks = [startup, liveness, readiness].map(|(probe, _)| {
@@ -198,7 +206,7 @@ impl Kubelet {
         result.is_ok_and(|response| response.status.as_u16() < 400)
     }
 
-    /// Has Services bring clients here, or not.
+    /// Adds the pod to the Service's endpoints, or removes it.
     fn set_ready(&self, is_ready: bool) {
         self.endpoints.send_if_modified(|endpoints| match is_ready {
             true => endpoints.insert(self.ordinal, self.address) != Some(self.address),
@@ -210,7 +218,7 @@ impl Kubelet {
         let deadline = Instant::now() + self.grace_period;
         let pid = process.first_child();
         if let (Some([program, args @ ..]), Some(pid)) = (self.pre_stop.as_deref(), pid) {
-            // As Kubernetes: whatever comes of it, the container is stopped.
+            // Like Kubernetes, stop the container even if the preStop hook fails.
             let _output = timeout(self.grace_period, self.container.exec(pid, program, args)).await;
         }
         if let Some(pid) = pid {
@@ -224,7 +232,7 @@ impl Kubelet {
             tokio::join!(process.wait_for_exit(deadline - Instant::now()), remove_endpoint);
         if exited.is_err() {
             eprintln!(
-                "pod {} had to be killed: it did not end in {:?}",
+                "killing pod {}: it did not exit within its grace period of {:?}",
                 self.ordinal, self.grace_period
             );
             process.signal(Signal::KILL)?;

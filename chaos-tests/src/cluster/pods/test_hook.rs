@@ -1,4 +1,5 @@
-//! The pod of `helm test`: its first containers send through each node, and its last one receives.
+//! Runs the `helm test` pod. Its init containers send a message through each node, and its main
+//! container receives them.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -8,10 +9,10 @@ use super::{
 };
 
 impl PodCluster {
-    /// `helm test`.
+    /// Runs the chart's test, like `helm test`.
     ///
     /// # Errors
-    /// When a command fails, or a message does not arrive.
+    /// Returns an error if a command fails or a message does not arrive.
     pub async fn helm_test(&mut self) -> Result<()> {
         let spec = self.test_pod_spec()?;
         if self.has_control_plane() {
@@ -20,20 +21,21 @@ impl PodCluster {
         self.run_test_pod(&spec, &self.network.next_uid()).await
     }
 
-    /// The half of the test that sends; answers what [`Self::helm_test_receive`] needs.
+    /// Runs only the sending half of the chart's test. Returns the pod UID to pass to
+    /// [`Self::helm_test_receive`].
     ///
     /// # Errors
-    /// When a command fails.
+    /// Returns an error if a command fails.
     pub async fn helm_test_send(&mut self) -> Result<String> {
         let (spec, uid) = (self.test_pod_spec()?, self.network.next_uid());
         self.run_containers(&spec, &spec.init_containers, &uid).await?;
         Ok(uid)
     }
 
-    /// The other half, whatever happened between them.
+    /// Runs the receiving half of the chart's test, for the messages sent by the pod with this UID.
     ///
     /// # Errors
-    /// When a message does not arrive.
+    /// Returns an error if a message does not arrive exactly once.
     pub async fn helm_test_receive(&mut self, uid: &str) -> Result<()> {
         self.verify_received(&self.test_pod_spec()?, uid).await
     }
@@ -44,19 +46,23 @@ impl PodCluster {
     }
 
     fn test_pod_spec(&self) -> Result<PodSpec> {
-        self.release.test_pod.clone().context("the chart has no test")
+        self.release.test_pod.clone().context("the chart has no test pod")
     }
 
     async fn verify_received(&mut self, spec: &PodSpec, uid: &str) -> Result<()> {
         let output = self.run_containers(spec, &spec.containers, uid).await?;
         for ordinal in self.release.ordinals() {
             let count = output.matches(&format!("through node {ordinal}")).count();
-            ensure!(count == 1, "what went through node {ordinal} arrived {count} times: {output}");
+            ensure!(
+                count == 1,
+                "the message sent through node {ordinal} arrived {count} times, expected once: \
+                 {output}"
+            );
         }
         Ok(())
     }
 
-    /// Runs containers to their ends, one after the other; answers what they print.
+    /// Runs containers to completion, one after another, and returns their combined output.
     async fn run_containers(
         &mut self,
         spec: &PodSpec,

@@ -1,5 +1,8 @@
-//! Calls: pairs of devices, one of which sends the other frames at a steady rate, each over another node. The same goes
-//! over a plain TCP forwarder, which says what the machine takes itself.
+//! Measures the latency of live frames in calls.
+//!
+//! In each pair of devices, one sends frames at a fixed rate to the other, which is connected to a
+//! different node. The same traffic through a plain TCP forwarder gives the machine's baseline
+//! latency.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -23,53 +26,53 @@ use crate::{
     wire::WsClient,
 };
 
-/// How long the last frames may take.
+/// The extra time to wait for the last frames of a call.
 const LATE_FRAME_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// What to measure.
+/// The parameters of the calls benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// How many call at a time.
+    /// The number of concurrent calls.
     pub pairs: u32,
-    /// Frames a second of each.
+    /// Frames per second in each call.
     pub rate: u32,
-    /// What a frame carries, in bytes.
+    /// The payload size of a frame, in bytes.
     pub bytes: usize,
-    /// For how long.
+    /// The duration of the calls.
     pub duration: Duration,
 }
 
-/// Calls over the relay, and beside it.
+/// The results of the calls benchmark, for the relay and for the TCP forwarder.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct CallsReport {
-    /// How many called at a time.
+    /// The number of concurrent calls.
     pub pairs: u32,
-    /// Frames a second of each.
+    /// Frames per second in each call.
     pub rate: u32,
-    /// What a frame carried, in bytes.
+    /// The payload size of a frame, in bytes.
     pub bytes: usize,
-    /// Over the relay.
+    /// Frame statistics through the relay.
     pub relay: FrameStats,
-    /// What the nodes took of the machine meanwhile.
+    /// The resource usage of each node during the calls.
     pub nodes: Vec<ProcessStats>,
-    /// Over the forwarder.
+    /// Frame statistics through the plain TCP forwarder.
     pub forwarder: FrameStats,
 }
 
-/// What became of frames.
+/// Loss, reordering and latency of the frames in a set of calls.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct FrameStats {
-    /// How many were sent.
+    /// The number of frames sent.
     pub sent: u64,
-    /// How many never came.
+    /// The number of frames that never arrived.
     pub lost: u64,
-    /// How many came after a later one.
+    /// The number of frames that arrived after a later frame.
     pub out_of_order: u64,
-    /// How long they took.
+    /// The one-way latency of the frames.
     pub latency: LatencySummary,
 }
 
-/// The clock of a run, and what was seen.
+/// The start time, parameters and latency samples of one measurement.
 #[derive(Debug)]
 struct Measurement {
     started: Instant,
@@ -77,13 +80,14 @@ struct Measurement {
     histogram: LatencyHistogram,
 }
 
-/// A frame's number in its call, and when it was sent, in microseconds of the run.
+/// A frame's number within its call, and its send time in microseconds since the measurement
+/// started.
 type FrameStamp = (u64, u64);
 
-/// Measures both.
+/// Measures calls through the relay and then through the TCP forwarder.
 ///
 /// # Errors
-/// When a device cannot be registered or connect, or a connection breaks.
+/// Returns an error if a device cannot register or connect, or if a connection fails.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<CallsReport> {
     let calls = connect_pairs(target, params).await?;
     let baseline = target.usage_snapshot()?;
@@ -94,7 +98,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<CallsReport> 
     Ok(CallsReport { pairs, rate, bytes, relay, nodes, forwarder })
 }
 
-/// The two ends of a call, and the id of who is called.
+/// The caller's socket, the callee's socket and the callee's device id.
 type CallPair = (WsClient, WsClient, String);
 
 async fn connect_pairs(target: &TargetCluster, params: Params) -> Result<Vec<CallPair>> {
@@ -126,7 +130,7 @@ async fn measure_relay(calls: Vec<CallPair>, params: Params) -> Result<FrameStat
         });
         let receive = run.receive_frames(async || {
             let text = reader.next_text().await?;
-            let field = |name| parse_u64_field(&text, name).context("a frame that was not sent so");
+            let field = |name| parse_u64_field(&text, name).context("the received frame has no number or timestamp");
             Ok((field("\"number\":")?, field("\"at\":")?))
         });
         tokio::try_join!(send, receive).map(|((), out_of_order)| out_of_order)
@@ -134,7 +138,7 @@ async fn measure_relay(calls: Vec<CallPair>, params: Params) -> Result<FrameStat
     run.finish(try_join_all(calls).await?)
 }
 
-/// A whole number of a JSON object that has it once.
+/// Parses the unsigned integer that follows `name`, which must occur only once in the JSON text.
 fn parse_u64_field(text: &str, name: &str) -> Option<u64> {
     let (_, rest) = text.split_once(name)?;
     let end = rest.find(|c: char| !c.is_ascii_digit())?;
@@ -161,8 +165,11 @@ async fn measure_forwarder(params: Params) -> Result<FrameStats> {
         });
         let receive = run.receive_frames(async || {
             to.read_exact(&mut received).await?;
-            let number =
-                |at: usize| u64::from_le_bytes(*received[at..].first_chunk().expect("as long"));
+            let number = |at: usize| {
+                u64::from_le_bytes(
+                    *received[at..].first_chunk().expect("a frame is at least 16 bytes long"),
+                )
+            };
             Ok((number(0), number(8)))
         });
         tokio::try_join!(send, receive).map(|((), out_of_order)| out_of_order)
@@ -170,8 +177,8 @@ async fn measure_forwarder(params: Params) -> Result<FrameStats> {
     run.finish(try_join_all(calls).await?)
 }
 
-/// Forwards connections from a thread of its own, as another process would. Answers where it listens; it lives as long as
-/// this process.
+/// Starts a TCP forwarder on its own thread, to resemble a separate process, and returns its
+/// address. The forwarder runs until this process exits.
 fn spawn_forwarder(upstream_addr: SocketAddr) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     listener.set_nonblocking(true)?;
@@ -204,10 +211,10 @@ impl Measurement {
         self.params.duration.as_secs() * u64::from(self.params.rate)
     }
 
-    /// Sends the frames of a call, each at its time.
+    /// Sends the frames of one call at the configured rate.
     async fn send_frames(&self, mut send: impl AsyncFnMut(FrameStamp) -> Result<()>) -> Result<()> {
         let period = Duration::from_secs(1) / self.params.rate;
-        // They did not all begin at once.
+        // Start at a random offset so that the calls do not send in lockstep.
         let first = Instant::now() + period.mul_f64(rand::rng().random());
         let mut ticker = interval_at(first, period);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Burst);
@@ -218,7 +225,8 @@ impl Measurement {
         Ok(())
     }
 
-    /// Takes what comes of a call until all was heard, or nothing comes any more. Answers how many frames came late.
+    /// Receives the frames of one call until all have arrived or a timeout expires. Returns the
+    /// number of out-of-order frames.
     async fn receive_frames(
         &self,
         mut next: impl AsyncFnMut() -> Result<FrameStamp>,
@@ -245,7 +253,7 @@ impl Measurement {
     fn finish(&self, out_of_order: Vec<u64>) -> Result<FrameStats> {
         let (sent, latency) =
             (self.frames_per_call() * u64::from(self.params.pairs), self.histogram.summary());
-        ensure!(latency.count <= sent, "more frames came than were sent");
+        ensure!(latency.count <= sent, "received more frames than were sent");
         let out_of_order = out_of_order.iter().sum();
         Ok(FrameStats { sent, lost: sent - latency.count, out_of_order, latency })
     }

@@ -1,4 +1,5 @@
-//! A number of messages in flight: the next is sent when one is accepted.
+//! Closed-loop throughput benchmark. It keeps a fixed number of messages in flight, and sends the
+//! next when one is accepted.
 
 use std::sync::Arc;
 
@@ -21,27 +22,30 @@ use crate::{
     wire::{RestClient, WsClient},
 };
 
-/// Sending devices where nothing else is said: four at each of three nodes. More would measure the
-/// machine's sockets, fewer would run into the relay's limit of messages in flight a connection.
+/// The default number of sending devices, 4 on each of 3 nodes. More would mostly measure socket
+/// overhead, and fewer would hit the relay's per-connection limit on messages in flight.
 pub const DEFAULT_SENDERS: u32 = 12;
 
-/// What to measure.
+/// The parameters of a closed-loop run.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Messages kept in flight.
+    /// The total number of messages to keep in flight.
     pub in_flight: u32,
-    /// Sending devices that share them; never more than there are messages.
+    /// The number of sending devices, capped at `in_flight`.
     pub senders: u32,
-    /// What is sent.
+    /// The transport, mailboxes, message size and duration.
     pub traffic: TrafficConfig,
 }
 
-/// Runs the load.
+/// Runs the closed-loop benchmark.
 ///
 /// # Errors
-/// When a connection fails, or a message is not delivered at all.
+/// Returns an error if a connection fails or an accepted message is never delivered.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
-    ensure!(params.in_flight > 0 && params.senders > 0, "nothing is in flight");
+    ensure!(
+        params.in_flight > 0 && params.senders > 0,
+        "the numbers of senders and of messages in flight must be positive"
+    );
     let senders = params.senders.min(params.in_flight);
     let connections = params.in_flight.div_ceil(senders);
     let mut fleet =
@@ -49,7 +53,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     let counters = fleet.counters.clone();
     let mut tasks = JoinSet::new();
     for (number, connection) in (0..).zip(std::mem::take(&mut fleet.connections)) {
-        // The remainder goes to the first ones.
+        // The first senders each take one message of the remainder.
         let window = params.in_flight / senders + u32::from(number < params.in_flight % senders);
         match connection {
             SenderConnection::Ws(socket) => {
@@ -67,7 +71,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     }
     let window = target.measure_window(&counters).await?;
     while let Some(result) = tasks.join_next().await {
-        result.context("a sender failed")??;
+        result.context("a sender task failed")??;
     }
     let drain_time = fleet.drain().await?;
     let profile = LoadProfile {
@@ -79,7 +83,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
-/// The messages of one of several senders, that write to all mailboxes in turn between them.
+/// Generates one sender's messages. Together, the senders cover all mailboxes round-robin.
 struct MessageSource {
     next: u64,
     step: u64,
@@ -99,8 +103,8 @@ impl MessageSource {
         }
     }
 
-    /// A fresh message to the next mailbox, sent now, and its id. After an error too: whether the
-    /// one before was stored does not matter here, errors are reported.
+    /// Returns the frame and id of a new message to the next mailbox. Rejected messages are counted
+    /// but never retried, so every id is new.
     fn next_message(&mut self) -> (String, String) {
         let number = self.next;
         self.next += self.step;
@@ -110,8 +114,8 @@ impl MessageSource {
     }
 }
 
-/// Keeps `window` messages in flight on one connection. All answers that have come are taken before
-/// the next messages are written, together.
+/// Keeps `window` messages in flight on one WebSocket. Reads all available responses before it
+/// writes the next batch of messages.
 async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSource) -> Result<()> {
     let counters = source.counters.clone();
     let mut backoff = BackoffSlots::default();
@@ -133,7 +137,7 @@ async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSou
             free = 0;
         }
         let mut response = tokio::select! {
-            // What has come goes first; at least one of both is under way.
+            // Prefer responses over the backoff timer. At least one branch is always enabled.
             biased;
             response = socket.next_text(), if in_flight > 0 => Some(response),
             () = sleep(POLL_INTERVAL), if !backoff.is_empty() => None,
@@ -146,20 +150,20 @@ async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSou
     }
 }
 
-/// Takes an answer down; tells how many places in the window it frees at once.
+/// Records a response and returns the number of window slots that it frees immediately.
 fn record_response(text: &str, counters: &Counters, backoff: &mut BackoffSlots) -> Result<u32> {
     let frame = parse_summary(text)?;
     if let ("accepted", Some(id)) = (&*frame.kind, &frame.message_id) {
         counters.record_accepted(id);
         return Ok(1);
     }
-    let code = frame.code.with_context(|| format!("a sender was answered {text}"))?;
+    let code = frame.code.with_context(|| format!("unexpected response to a send: {text}"))?;
     counters.record_rejected(&code);
     backoff.park(&code, counters);
     Ok(0)
 }
 
-/// Keeps one message in flight.
+/// Keeps one message in flight on a REST connection until the run ends.
 async fn run_rest_sender(mut rest: RestClient, mut source: MessageSource) -> Result<()> {
     let counters = source.counters.clone();
     while !counters.is_finished() {
@@ -171,7 +175,8 @@ async fn run_rest_sender(mut rest: RestClient, mut source: MessageSource) -> Res
     Ok(())
 }
 
-/// Sends one message and takes the answer down; answers the code of a refusal.
+/// Sends one message over REST and records the response. Returns the error code if the message was
+/// rejected.
 pub(crate) async fn post_message(
     rest: &mut RestClient,
     body: String,
@@ -185,7 +190,7 @@ pub(crate) async fn post_message(
     }
     let reply = response.parse()?;
     let code = reply.code().to_owned();
-    ensure!(!code.is_empty(), "a sender was answered {} {}", reply.status, reply.body);
+    ensure!(!code.is_empty(), "unexpected response to a send: {} {}", reply.status, reply.body);
     counters.record_rejected(&code);
     Ok(Some(code))
 }

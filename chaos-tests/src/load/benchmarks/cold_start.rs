@@ -1,4 +1,4 @@
-//! Cold starts: how long a node with much data takes until it is ready.
+//! Cold start benchmark. It measures how long a node with a lot of data takes to become ready.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -15,39 +15,39 @@ use crate::{
     },
 };
 
-/// The node that is started again and again.
+/// The id of the node that is restarted.
 const RESTARTED_NODE: u16 = 3;
 
-/// What to measure.
+/// The parameters of the cold start benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Bytes of content that wait in mailboxes.
+    /// The total size of the stored messages, in bytes.
     pub stored_bytes: u64,
-    /// Content of each message, in bytes before Base64.
+    /// The message size in bytes, before Base64 encoding.
     pub content_bytes: usize,
-    /// Mailboxes they go to, in turn.
+    /// The number of recipient mailboxes, used round-robin.
     pub mailboxes: u32,
-    /// Starts of each kind.
+    /// The number of starts to time for each restart mode.
     pub starts: u32,
 }
 
 impl Params {
-    /// What the bars are measured with: 1 GiB.
+    /// The parameters that the performance targets assume, with 1 GiB of messages.
     pub const DEFAULT: Self =
         Self { stored_bytes: 1 << 30, content_bytes: 1_024, mailboxes: 1_000, starts: 3 };
 }
 
-/// How a node ended before a start, and what of its files was in memory.
+/// The way in which a node is stopped, and the state of the page cache when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartMode {
-    /// SIGTERM, files in the page cache.
+    /// SIGTERM, with the node's files left in the page cache.
     Stop,
-    /// SIGTERM, and nothing in the page cache.
+    /// SIGTERM, with the node's files evicted from the page cache.
     StopUncached,
-    /// `kill -9`, files in the page cache.
+    /// SIGKILL, with the node's files left in the page cache.
     Kill,
-    /// `kill -9`, and nothing in the page cache.
+    /// SIGKILL, with the node's files evicted from the page cache.
     KillUncached,
 }
 
@@ -55,25 +55,25 @@ impl RestartMode {
     const ALL: [Self; 4] = [Self::Stop, Self::StopUncached, Self::Kill, Self::KillUncached];
 }
 
-/// What came of it.
+/// The results of the cold start benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct ColdStartReport {
-    /// Messages that wait.
+    /// The number of stored messages.
     pub messages: u64,
-    /// Content of each.
+    /// The message size, in bytes.
     pub content_bytes: usize,
-    /// How long it took to send them.
+    /// The time taken to send the messages, in seconds.
     pub fill_seconds: f64,
-    /// Bytes of the node's files before the first start, by directory.
+    /// The size of the node's files before the first restart, in bytes per directory.
     pub file_bytes: BTreeMap<String, u64>,
-    /// Seconds until ready, of each start.
+    /// The time until the node was ready, in seconds, for each start of each restart mode.
     pub starts: Vec<(RestartMode, Vec<f64>)>,
 }
 
-/// Fills a fresh cluster and starts one of its nodes again and again.
+/// Fills a new cluster with messages and times repeated restarts of one node.
 ///
 /// # Errors
-/// When something is not accepted, or a node does not start.
+/// Returns an error if messages are rejected or the node fails to start.
 pub async fn run(spec: &ClusterSpec, params: Params) -> Result<ColdStartReport> {
     let mut cluster = LocalCluster::start(spec.to_options("cold")).await?;
     let messages = params.stored_bytes / params.content_bytes.max(1) as u64;
@@ -82,7 +82,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<ColdStartReport> 
     Prefill { messages, mailboxes, content_bytes }.run(&cluster.endpoints(), 0).await?;
     let fill_seconds = started.elapsed().as_secs_f64();
     cluster.wait_caught_up().await?;
-    // Starts are to be measured, and not what else the disk does.
+    // Let background writes finish, so that they do not distort the startup times.
     tokio::time::sleep(SETTLE_DELAY).await;
     let file_bytes = bytes_by_directory(&cluster.node(RESTARTED_NODE)?.data_dir)?;
     let mut starts = Vec::new();
@@ -98,7 +98,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<ColdStartReport> 
     Ok(ColdStartReport { messages, content_bytes, fill_seconds, file_bytes, starts })
 }
 
-/// Ends a node and starts it. Answers how long it took until it was ready.
+/// Stops and restarts a node, and returns the time from its start until it was ready.
 pub(crate) async fn measure_restart(
     cluster: &mut LocalCluster,
     mode: RestartMode,
@@ -116,7 +116,7 @@ pub(crate) async fn measure_restart(
     Ok(started.elapsed())
 }
 
-/// Takes the files below `dir` out of the page cache.
+/// Evicts all files under `dir` from the page cache.
 fn evict_page_cache(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -125,7 +125,7 @@ fn evict_page_cache(dir: &Path) -> Result<()> {
             continue;
         }
         let file = fs::File::open(entry.path())?;
-        // What is not on the disk cannot be forgotten.
+        // Sync first, because dirty pages cannot be evicted.
         file.sync_all()?;
         fadvise(&file, 0, None, Advice::DontNeed)?;
     }

@@ -1,7 +1,7 @@
-//! How often, and for how long, the machine itself stands still: no latency can be better.
+//! Measures the machine's own scheduling stalls, which set a floor for tail latency.
 //!
-//! A thread on each core looks at the clock and does nothing else. Where it does not get to look for
-//! a while, the core was somebody else's: the host's, the kernel's, another program's.
+//! One thread per core reads the clock in a busy loop. A gap between two readings means that the
+//! hypervisor, the kernel or another program was using the core.
 
 use std::{thread, time::Duration};
 
@@ -12,46 +12,47 @@ use tokio::time::Instant;
 
 use crate::load::histogram::{LatencyHistogram, LatencySummary};
 
-/// A shorter time without a look at the clock is a timer or an interrupt, and not told.
+/// The shortest gap that counts as a stall. Shorter gaps are ordinary timer ticks or interrupts.
 const MIN_STALL: Duration = Duration::from_millis(1);
 
-/// What the machine took for itself.
+/// The scheduling stalls observed on the machine.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StallReport {
-    /// For how long it was watched.
+    /// The duration of the measurement, in seconds.
     pub seconds: f64,
-    /// Each core that this process may use.
+    /// The stalls on each core that this process may use.
     pub cores: Vec<CoreStalls>,
 }
 
-/// What one core was taken away for.
+/// The scheduling stalls observed on one core.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct CoreStalls {
-    /// Its number.
+    /// The index of the core.
     pub core: usize,
-    /// The share of the time, in percent, that was lost in stalls of a millisecond or more.
+    /// The percentage of time lost to stalls of 1 ms or more.
     pub lost_percent: f64,
-    /// These stalls.
+    /// The distribution of stall durations.
     pub stalls: LatencySummary,
 }
 
-/// Watches all cores for `time`. Nothing else should run.
+/// Measures stalls on all cores for `duration`. The machine should be otherwise idle.
 ///
 /// # Errors
-/// When threads cannot be bound to cores.
+/// Returns an error if threads cannot be pinned to cores.
 pub async fn run(duration: Duration) -> Result<StallReport> {
     tokio::task::spawn_blocking(move || measure_all_cores(duration)).await?
 }
 
 fn measure_all_cores(duration: Duration) -> Result<StallReport> {
-    let allowed = sched_getaffinity(None).context("cannot tell which cores there are")?;
+    let allowed =
+        sched_getaffinity(None).context("cannot read the CPU affinity of this process")?;
     let cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
     let cores = thread::scope(|scope| {
         let threads: Vec<_> =
             cores.map(|core| scope.spawn(move || measure_core(core, duration))).collect();
         threads
             .into_iter()
-            .map(|handle| handle.join().expect("a watcher does not panic"))
+            .map(|handle| handle.join().expect("the measurement thread does not panic"))
             .collect::<Result<_>>()
     })?;
     Ok(StallReport { seconds: duration.as_secs_f64(), cores })
@@ -61,7 +62,7 @@ fn measure_core(core: usize, duration: Duration) -> Result<CoreStalls> {
     let mut affinity = CpuSet::new();
     affinity.set(core);
     sched_setaffinity(None, &affinity)
-        .with_context(|| format!("cannot run on core {core} alone"))?;
+        .with_context(|| format!("cannot pin a thread to core {core}"))?;
     let started = Instant::now();
     let samples = std::iter::from_fn(|| Some(Instant::now()));
     let (lost, stalls) =
@@ -70,7 +71,7 @@ fn measure_core(core: usize, duration: Duration) -> Result<CoreStalls> {
     Ok(CoreStalls { core, lost_percent, stalls: stalls.summary() })
 }
 
-/// The stalls between looks at the clock, and how long they are together.
+/// Finds the stalls in a sequence of clock readings. Returns their total duration and a histogram.
 fn find_stalls(samples: impl Iterator<Item = Instant>) -> (Duration, LatencyHistogram) {
     let (mut lost, stalls) = (Duration::ZERO, LatencyHistogram::default());
     let mut last = None;

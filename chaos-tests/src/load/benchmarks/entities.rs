@@ -1,5 +1,6 @@
-//! Entities beside messages: one change in flight and many, and what those that are kept weigh. An entity is the account
-//! of a web user, and a change gives out a number there.
+//! Compares entities with messages in write latency, throughput, memory use and startup time.
+//!
+//! Each entity is a web user's account, and each update allocates a packet id in it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,93 +27,95 @@ use crate::{
     wire::{ClientEndpoint, RestClient},
 };
 
-/// Accounts that are changed in turn: one may ask ten times a second.
+/// The number of accounts that are updated round-robin. Many are needed because each is limited to
+/// 10 requests per second.
 const ACCOUNTS: u32 = 20_000;
-/// Connections that make entities which are to be kept.
+/// The number of connections that create entities for the footprint measurement.
 const PREFILL_CONNECTIONS: u64 = 128;
-/// What of a message waits, in bytes: about what an account has.
+/// The size of a stored message in bytes, chosen to be about the size of an account.
 const CONTENT_BYTES: usize = 64;
-/// Mailboxes that messages wait in.
+/// The number of mailboxes that hold the stored messages.
 const MAILBOXES: u32 = 10_000;
 
-/// What to measure.
+/// The parameters of the entities benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Changes of different entities at once, beside one alone.
+    /// The number of concurrent updates, each to a different entity. A concurrency of 1 is also
+    /// measured.
     pub concurrency: u32,
-    /// Not measured.
+    /// The warm-up time, which is excluded from the results.
     pub warm_up: Duration,
-    /// Measured, of each load.
+    /// The measured duration of each load run.
     pub duration: Duration,
-    /// How many entities are kept, and as many messages; none leaves that out.
+    /// The number of entities to store, and also of messages. 0 skips the footprint measurement.
     pub stored_count: u64,
-    /// Starts of a node with each.
+    /// The number of node restarts to time for each kind of data.
     pub starts: u32,
 }
 
-/// What came of it.
+/// The results of the entities benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct EntitiesReport {
-    /// With one in flight, and with many.
+    /// The comparisons with one request in flight and with many.
     pub loads: Vec<ThroughputComparison>,
-    /// Messages that wait, and entities.
+    /// The footprints of stored messages and of stored entities.
     pub kept: Vec<StorageFootprint>,
 }
 
-/// So many in flight, over REST.
+/// A comparison of message sends and entity updates over REST, at one level of concurrency.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ThroughputComparison {
-    /// How many.
+    /// The number of requests in flight.
     pub in_flight: u32,
-    /// Messages accepted a second.
+    /// Messages accepted per second.
     pub messages_per_second: f64,
-    /// Changes answered a second.
+    /// Entity updates completed per second.
     pub changes_per_second: f64,
-    /// Until a message was accepted.
+    /// The latency until a message was accepted.
     pub message: LatencySummary,
-    /// Until a change was answered.
+    /// The latency of an entity update.
     pub change: LatencySummary,
-    /// The median of changes against that of messages.
+    /// The median update latency divided by the median message latency.
     pub times_as_long: f64,
-    /// The rate of changes against that of messages.
+    /// The update rate divided by the message rate.
     pub rate_ratio: f64,
 }
 
-/// What is kept.
+/// The kind of data that was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DataKind {
-    /// Messages that wait.
+    /// Undelivered messages in mailboxes.
     Messages,
-    /// Entities.
+    /// Account entities.
     Entities,
 }
 
-/// What it weighs.
+/// The memory use and startup time of a cluster that stores one kind of data.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StorageFootprint {
-    /// What.
+    /// The kind of data that was stored.
     pub what: DataKind,
-    /// How many.
+    /// The number of stored items.
     pub count: u64,
-    /// How long it took to make them.
+    /// The time taken to create the items, in seconds.
     pub fill_seconds: f64,
-    /// Resident memory of a fresh node, in MiB: the one that had most.
+    /// The highest resident memory of any node before the items were created, in MiB.
     pub fresh_mib_most: f64,
-    /// The same with all of them, once the nodes had settled.
+    /// The highest resident memory of any node after it had stored the items and settled, in MiB.
     pub resident_mib_most: f64,
-    /// Seconds until a node that had stopped was ready again: the median.
+    /// The median time for a gracefully stopped node to become ready again, in seconds.
     pub start_seconds: f64,
 }
 
-/// Measures all of it, on clusters of its own.
+/// Runs the entities benchmark on new clusters.
 ///
 /// # Errors
-/// When something is not accepted, or a node does not start.
+/// Returns an error if a request is rejected or a node fails to start.
 pub async fn run(spec: &ClusterSpec, params: Params) -> Result<EntitiesReport> {
     ensure!(
         params.stored_count == 0 || params.starts > 0,
-        "what is kept is measured by a start at least"
+        "measuring the storage footprint requires at least one start"
     );
     let issuer = Arc::new(JwtIssuer::new()?);
     let options = issuer.cluster_options(spec);
@@ -137,7 +140,7 @@ async fn compare_throughput(
     in_flight: u32,
     params: Params,
 ) -> Result<ThroughputComparison> {
-    eprintln!("{in_flight} in flight: messages, then changes");
+    eprintln!("{in_flight} in flight: measuring messages, then entity updates");
     let Params { warm_up, duration, .. } = params;
     let traffic = TrafficConfig {
         transport: ClientTransport::Rest,
@@ -163,7 +166,7 @@ async fn compare_throughput(
     })
 }
 
-/// Keeps so many changes in flight, each of another entity.
+/// Keeps `in_flight` updates to different entities in flight, and returns their latency.
 async fn measure_changes(
     endpoints: &[ClientEndpoint],
     issuer: &JwtIssuer,
@@ -185,7 +188,7 @@ async fn measure_changes(
         ));
     }
     while let Some(result) = tasks.join_next().await {
-        result.context("whoever changes entities failed")??;
+        result.context("an entity update task failed")??;
     }
     Ok(histogram.summary())
 }
@@ -209,14 +212,14 @@ async fn run_change_loop(
     Ok(())
 }
 
-/// Fills a fresh cluster, and starts one of its nodes again and again.
+/// Fills a new cluster with one kind of data, then measures its memory use and startup time.
 async fn measure_footprint(
     options: ClusterOptions,
     issuer: &Arc<JwtIssuer>,
     kind: DataKind,
     params: Params,
 ) -> Result<StorageFootprint> {
-    eprintln!("{} {kind:?} are to be kept", params.stored_count);
+    eprintln!("storing {} {kind:?}", params.stored_count);
     let mut cluster = LocalCluster::start(options).await?;
     let baseline_mib = max_resident_mib(&cluster)?;
     let started = Instant::now();
@@ -261,7 +264,7 @@ fn max_resident_mib(cluster: &LocalCluster) -> Result<f64> {
     Ok(max_bytes as f64 / f64::from(1 << 20))
 }
 
-/// Makes so many entities.
+/// Creates `count` account entities.
 async fn create_entities(
     endpoints: &[ClientEndpoint],
     issuer: &Arc<JwtIssuer>,
@@ -278,7 +281,7 @@ async fn create_entities(
         });
     }
     while let Some(result) = tasks.join_next().await {
-        result.context("whoever makes entities failed")??;
+        result.context("an entity creation task failed")??;
     }
     Ok(())
 }

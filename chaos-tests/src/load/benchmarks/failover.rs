@@ -1,10 +1,11 @@
-//! `kill -9` of leaders' nodes under a steady load: how long until their mailboxes accept again, and
-//! whether anybody is given up who lives.
+//! Failover benchmark. It kills nodes under steady load, and measures recovery time and spurious
+//! elections.
 //!
-//! Senders and recipients are those of the fault tests ([`crate::workload`]): they keep their pace,
-//! move to another node when theirs is gone, and write down what they see, so that the same run
-//! also tells whether anything was lost. Which mailbox a node leads is the cluster's secret; so all
-//! of them are looked at, enough that every shard has one, and the last to accept again counts.
+//! The clients are those of the fault tests ([`crate::workload`]). They send at a fixed pace, fail
+//! over to other nodes and record a history, so the run also checks for lost messages.
+//!
+//! Clients cannot see which node leads a mailbox's shard. The benchmark therefore uses enough
+//! mailboxes to cover every shard, and reports the one that recovers last.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,76 +27,81 @@ use crate::{
     workload::WorkloadConfig,
 };
 
-/// Mailboxes: three for each of 16 shards on average, more where there are fewer.
+/// The number of mailboxes, which gives an average of 3 per shard with 16 shards.
 const MAILBOXES: u32 = 48;
-/// Senders of each: one waits at times for a node that is gone.
+/// The number of senders per mailbox. A second sender continues while the first waits for a dead
+/// node.
 const SENDERS_PER_MAILBOX: u32 = 2;
-/// Messages after which a client moves to the next node.
+/// The number of messages after which a client switches to the next node.
 const MESSAGES_PER_NODE: u32 = 200;
-/// How long traffic is looked at after a kill before the node is started again.
+/// The time for which traffic is observed after a kill, before the node is restarted.
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(4);
-/// What the run fails for.
+/// The downtime above which the run fails.
 const MAX_DOWNTIME: Duration = Duration::from_secs(30);
-/// Answers that were on their way when their leader died come within this; they say nothing.
+/// Responses within this time after a kill are ignored, because they may have been sent before the
+/// leader died.
 const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(30);
 
-/// What to measure.
+/// The parameters of the failover benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// How many kills, the nodes in turn.
+    /// The number of kills, rotating through the nodes.
     pub kills: u32,
-    /// Messages a second, of all senders together.
+    /// The total send rate, in messages per second.
     pub rate: u32,
-    /// How long nothing happens before each kill; elections in it are false ones.
+    /// The fault-free time before each kill. Any election during it is spurious.
     pub steady_period: Duration,
 }
 
 impl Params {
-    /// What the bars are measured with.
+    /// The parameters that the performance targets assume.
     pub const DEFAULT: Self =
         Self { kills: 20, rate: 1_500, steady_period: Duration::from_secs(5) };
 }
 
-/// What followed one kill.
+/// The recovery from one kill.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Failover {
-    /// Which node.
+    /// The id of the killed node.
     pub node: u16,
-    /// How many groups it led.
+    /// The number of groups that the node led.
     pub led: u32,
-    /// Milliseconds from the kill until the last mailbox had accepted a message again.
+    /// Milliseconds from the kill until every mailbox had accepted a message again.
     pub again_ms: f64,
-    /// Mailboxes that accepted nothing before the node was started again.
+    /// The number of mailboxes that accepted no message before the node was restarted.
     pub never: usize,
 }
 
-/// What came of it.
+/// The results of the failover benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct FailoverReport {
-    /// Shards.
+    /// The number of shards.
     pub shards: u16,
-    /// Messages a second that were asked for.
+    /// The requested send rate, in messages per second.
     pub rate: u32,
-    /// Messages accepted, none of which was lost.
+    /// The number of accepted messages, all of which were delivered.
     pub accepted: u64,
-    /// The median of the kills.
+    /// The median failover time, in milliseconds.
     pub again_p50_ms: f64,
-    /// The worst of them.
+    /// The longest failover time, in milliseconds.
     pub again_max_ms: f64,
-    /// How long nobody was dead or coming back.
+    /// The total duration of the fault-free periods, in seconds.
     pub calm_seconds: f64,
-    /// Who led in that time.
+    /// Leadership changes during the fault-free periods.
     pub calm: LeadershipChanges,
-    /// The kills.
+    /// The result of each kill.
     pub kills: Vec<Failover>,
 }
 
-/// Runs it.
+/// Runs the failover benchmark on a new cluster.
 ///
 /// # Errors
-/// When a node does not come back, or a message was lost.
+/// Returns an error if a node or mailbox does not recover, or if a message is lost.
 pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
-    ensure!(params.kills > 0 && params.rate > 0, "nothing is killed, or nothing sent");
+    ensure!(
+        params.kills > 0 && params.rate > 0,
+        "the number of kills and the rate must be positive"
+    );
     let config = WorkloadConfig {
         mailboxes: MAILBOXES,
         senders: SENDERS_PER_MAILBOX,
@@ -128,9 +134,9 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
     let (verdict, report) = scenario.finish(&expectation).await?;
     ensure!(verdict.passed() && report.missing == 0, "{verdict}");
     let failovers = find_failovers(&recorder.history());
-    // It would hide in the figures.
+    // Fail explicitly, because a mailbox that never recovered would not show in the failover times.
     let unrecovered = failovers.iter().find(|kill| kill.never > 0);
-    ensure!(unrecovered.is_none(), "mailboxes accepted nothing more: {unrecovered:?}");
+    ensure!(unrecovered.is_none(), "some mailboxes did not recover after a kill: {unrecovered:?}");
     let recovery_ms = || failovers.iter().map(|kill| kill.again_ms);
     Ok(FailoverReport {
         shards: spec.shards,
@@ -144,7 +150,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
     })
 }
 
-/// What followed each kill of a history.
+/// Returns the recovery from each kill in a history.
 fn find_failovers(history: &History) -> Vec<Failover> {
     let faults: Vec<_> = history
         .events
@@ -172,8 +178,8 @@ fn find_failovers(history: &History) -> Vec<Failover> {
     failovers
 }
 
-/// For each mailbox that had accepted messages before `at`, how long after it the first one more was
-/// accepted; where none was before `until`, nothing.
+/// Returns the time from `killed_at` until each previously active mailbox accepted a message again.
+/// The time is `None` if the mailbox accepted nothing before `until`.
 fn recovery_times(
     history: &History,
     killed_at: Duration,
@@ -209,7 +215,9 @@ mod tests {
         writer.send_ok(A, 1, 1).send_ok(B, 1, 2).fault(kill_fault(2));
         writer.wait(60 * MS).send_ok(A, 1, 3).wait(300 * MS).send_ok(B, 1, 4);
         writer.fault(Fault::Restart { nodes: vec![2] }).wait(900 * MS).send_ok(A, 1, 5);
-        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
+        let [kill] = find_failovers(&writer.build())[..] else {
+            panic!("expected exactly one failover")
+        };
         assert!((360.0..420.0).contains(&kill.again_ms), "{kill:?}");
         assert_eq!((kill.node, kill.never), (2, 0));
     }
@@ -223,7 +231,9 @@ mod tests {
             .fault(kill_fault(1))
             .wait(60 * MS)
             .send_ok(A, 1, 3);
-        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
+        let [kill] = find_failovers(&writer.build())[..] else {
+            panic!("expected exactly one failover")
+        };
         assert_eq!(kill.never, 1);
     }
 
@@ -232,7 +242,9 @@ mod tests {
         let mut writer = HistoryBuilder::default();
         writer.send_ok(A, 1, 1).send(Phase::Invoke, A, 1, 2).fault(kill_fault(1));
         writer.send(Phase::Ok, A, 1, 2).wait(500 * MS).send_ok(A, 1, 3);
-        let [kill] = find_failovers(&writer.build())[..] else { panic!("one kill") };
+        let [kill] = find_failovers(&writer.build())[..] else {
+            panic!("expected exactly one failover")
+        };
         assert!(kill.again_ms >= 500.0, "{kill:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! One large file through a cluster: how fast beside `cp`, and what it takes of the nodes' memory.
+//! File transfer benchmark. It measures the speed of one large file relative to `cp`, and the
+//! nodes' memory growth.
 
 use std::{fs::File, io::Write as _, path::Path, process::Command, time::Duration};
 
@@ -16,44 +17,46 @@ use crate::{
 };
 
 const MIB: usize = 1 << 20;
-/// Between two looks at the nodes' memory: about what a chunk takes.
+/// The interval between samples of the nodes' memory, which is about the time to transfer one
+/// chunk.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a call, or a piece of an answer, may take: longer than a node tries.
+/// The timeout for a request or for one part of a response body. It exceeds the node's own retry
+/// time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What to measure.
+/// The parameters of the file transfer benchmark.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Params {
-    /// The file, in MiB.
+    /// The file size, in MiB.
     pub mib: u32,
-    /// Chunks under way at a time, of a MiB each, all through the first node.
+    /// The number of 1 MiB chunks in flight. All are uploaded to the first node.
     pub at_once: u32,
 }
 
-/// How long all of the file took.
+/// The duration and speed of transferring the whole file.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Throughput {
-    /// From its first byte to its last.
+    /// The time from the first byte to the last, in seconds.
     pub seconds: f64,
-    /// The same as a rate.
+    /// The average speed, in MiB per second.
     pub mib_per_second: f64,
 }
 
-/// What came of it.
+/// The results of the file transfer benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct FileTransferReport {
-    /// What was measured.
+    /// The parameters of the run.
     #[serde(flatten)]
     pub plan: Params,
-    /// Until all chunks were accepted.
+    /// The upload, measured until all chunks were accepted.
     pub upload: Throughput,
-    /// One GET at the last node, each byte compared.
+    /// The download with a single GET from the last node, including verification of every byte.
     pub download: Throughput,
-    /// `cp` of as many bytes beside the first node's data.
+    /// A `cp` of a file of the same size, next to the first node's data directory.
     pub cp: Throughput,
-    /// The same until the copy was on the disk.
+    /// The `cp` including the time to sync the copy to disk.
     pub cp_synced: Throughput,
-    /// By how much the heap and stacks of each node had grown at most, in MiB.
+    /// The peak growth of each node's anonymous memory (heap and stacks), in MiB.
     pub anonymous_growth_mib: Vec<f64>,
 }
 
@@ -64,7 +67,8 @@ impl Params {
     }
 }
 
-/// The file: the same random chunk again and again, each beginning with its index.
+/// The test file's content: one random chunk that is repeated, with each copy starting with its
+/// index.
 #[derive(Clone)]
 struct FileContent(Vec<u8>);
 
@@ -80,7 +84,7 @@ impl FileContent {
         &self.0
     }
 
-    /// Whether these bytes stand at this place.
+    /// Returns `true` if the file contains `bytes` at `offset`.
     fn matches_at(&mut self, mut offset: usize, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             let expected = &self.chunk((offset / MIB) as u32)[offset % MIB..];
@@ -94,18 +98,19 @@ impl FileContent {
     }
 }
 
-/// Copies a file, sends it from one device to another, and fetches it.
+/// Times `cp` as a baseline, then uploads a file from one device and downloads it as another.
 ///
 /// # Errors
-/// When a chunk is refused, or the file does not come back as it was.
+/// Returns an error if a chunk is rejected or the downloaded file differs from the original.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferReport> {
     let content = FileContent::random();
-    // First: afterwards the nodes have work for the disk.
+    // Measure `cp` first, because the nodes keep the disk busy after the transfer.
     let (directory, cp_content) = (target.base_dir()?.to_owned(), content.clone());
     let (cp, cp_synced) =
         tokio::task::spawn_blocking(move || measure_cp(&directory, cp_content, params)).await??;
     let endpoints = target.endpoints();
-    let (first, last) = endpoints.first().zip(endpoints.last()).context("there is no node")?;
+    let (first, last) =
+        endpoints.first().zip(endpoints.last()).context("the cluster has no nodes")?;
     let name = || format!("file-{:016x}", rand::random::<u64>());
     let sender = register(&mut first.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
     let recipient = register(&mut last.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
@@ -121,7 +126,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
     let mut ticker = interval(MEMORY_SAMPLE_INTERVAL);
     loop {
         let done = tokio::select! {
-            // The work is nearly always ready, and would leave no time to look.
+            // Poll the ticker first. The transfer is nearly always ready and would starve the
+            // sampling.
             biased;
             _ = ticker.tick() => None,
             done = &mut transfer => Some(done?),
@@ -146,7 +152,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
     }
 }
 
-/// Answers the file's id.
+/// Uploads the file in concurrent chunks and returns its id.
 async fn upload(
     endpoint: &ClientEndpoint,
     sender: &Device,
@@ -167,13 +173,13 @@ async fn upload(
             body.push_str("\"}");
             let reply =
                 rest.post_raw("/api/v1/files/chunk", body, REQUEST_TIMEOUT).await?.parse()?;
-            ensure!(reply.status == StatusCode::OK, "chunk {index}: {}", reply.body);
+            ensure!(reply.status == StatusCode::OK, "chunk {index} was rejected: {}", reply.body);
             id = reply.body["file_id"].as_str().map(str::to_owned);
         }
         Ok(id)
     };
     let ids = try_join_all((0..params.at_once).map(upload_worker)).await?;
-    ids.into_iter().flatten().next().context("no answer names the file")
+    ids.into_iter().flatten().next().context("no upload response contained a file id")
 }
 
 async fn download(
@@ -185,18 +191,28 @@ async fn download(
 ) -> Result<()> {
     let rest = endpoint.rest_client(Some(&recipient.api_key));
     let mut response = rest.get_streaming(&format!("/api/v1/files/{id}"), REQUEST_TIMEOUT).await?;
-    ensure!(response.status() == StatusCode::OK, "the file is refused: {}", response.status());
+    ensure!(
+        response.status() == StatusCode::OK,
+        "the download failed with status {}",
+        response.status()
+    );
     let mut offset = 0;
     while let Some(frame) = timeout(REQUEST_TIMEOUT, response.frame()).await? {
         let bytes = frame?.into_data().unwrap_or_default();
-        ensure!(content.matches_at(offset, &bytes), "the file is another one behind byte {offset}");
+        ensure!(
+            content.matches_at(offset, &bytes),
+            "the downloaded file differs from the original after byte {offset}"
+        );
         offset += bytes.len();
     }
-    ensure!(offset == params.mib as usize * MIB, "the file has {offset} bytes");
+    ensure!(
+        offset == params.mib as usize * MIB,
+        "the downloaded file has the wrong size: {offset} bytes"
+    );
     Ok(())
 }
 
-/// Until `cp` has ended, and until its copy is on the disk.
+/// Times `cp` of the test file. Returns the throughput without and with a final sync.
 fn measure_cp(
     directory: &Path,
     mut content: FileContent,
@@ -210,9 +226,9 @@ fn measure_cp(
     }
     file.sync_all()?;
     let started = Instant::now();
-    // Some file systems would copy no byte.
+    // Disable reflinks, with which some file systems would not copy any data.
     let status = Command::new("cp").arg("--reflink=never").args([&from, &to]).status()?;
-    ensure!(status.success(), "cp ended with {status}");
+    ensure!(status.success(), "cp failed with {status}");
     let copied = params.throughput_since(started);
     File::open(&to)?.sync_all()?;
     Ok((copied, params.throughput_since(started)))

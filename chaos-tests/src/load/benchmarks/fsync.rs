@@ -1,4 +1,4 @@
-//! What one `fdatasync` takes here: no accepted message can be faster.
+//! Measures `fdatasync` latency, which is a lower bound on the time to accept a message.
 
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
@@ -12,32 +12,33 @@ use crate::{
     load::histogram::{LatencyHistogram, LatencySummary},
 };
 
-/// What is written before each sync: one page, as the log does for a small batch.
+/// The number of bytes written before each sync. The Raft log also writes one page for a small
+/// batch.
 const WRITE_BYTES: usize = 4096;
 
-/// What one `fdatasync` takes.
+/// The measured latency of `fdatasync`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct FsyncReport {
-    /// Bytes written before each.
+    /// The number of bytes written before each sync.
     pub write_bytes: usize,
-    /// Write and sync together.
+    /// The combined latency of a write and its sync.
     pub sync: LatencySummary,
 }
 
-/// Measures where the clusters of this program keep their data.
+/// Measures sync latency in the directory where test clusters store their data.
 ///
 /// # Errors
-/// When the disk does not take it.
+/// Returns an error if the test file cannot be created, written or synced.
 pub async fn run(writes: u32) -> Result<FsyncReport> {
     let directory = run_directory()?;
     tokio::task::spawn_blocking(move || measure(&directory, writes)).await?
 }
 
-/// Writes a page and syncs it, `writes` times, into a preallocated file in `directory`, one after
-/// another. Blocks.
+/// Writes and syncs one page at a time, `writes` times, to a preallocated file in `directory`.
+/// Blocks the calling thread.
 ///
 /// # Errors
-/// When the disk does not take it.
+/// Returns an error if the test file cannot be created, written or synced.
 pub fn measure(directory: &Path, writes: u32) -> Result<FsyncReport> {
     let mut file: File = tempfile::tempfile_in(directory)?;
     fallocate(&file, FallocateFlags::empty(), 0, u64::from(writes) * WRITE_BYTES as u64)?;

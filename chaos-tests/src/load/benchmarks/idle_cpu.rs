@@ -1,4 +1,4 @@
-//! A cluster that nobody uses: what processor time it takes.
+//! Measures the CPU usage of an idle cluster.
 
 use std::time::Duration;
 
@@ -10,30 +10,30 @@ use crate::load::{
     leadership::LeadershipChanges, process_stats::ProcessStats, target::TargetCluster,
 };
 
-/// How long a fresh cluster is left alone before it is measured: what its start has left to do.
+/// The time that a new cluster gets to finish its startup work before it is measured.
 const SETTLE_DELAY: Duration = Duration::from_secs(10);
 
-/// What an idle cluster takes.
+/// The results of the idle CPU benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct IdleCpuReport {
-    /// Shards, where the cluster was made for this.
+    /// The number of shards, if the benchmark started the cluster.
     pub shards: Option<u16>,
-    /// How long was measured.
+    /// The duration of the measurement, in seconds.
     pub seconds: f64,
-    /// Processor time of a node, in per cent of a core, on average.
+    /// Average CPU usage per node, as a percentage of one core.
     pub percent_a_node: f64,
-    /// The same of the node that took most.
+    /// The CPU usage of the busiest node, as a percentage of one core.
     pub percent_most: f64,
-    /// Who led meanwhile.
+    /// Leadership changes during the measurement.
     pub leadership: LeadershipChanges,
-    /// The nodes.
+    /// The resource usage of each node.
     pub nodes: Vec<ProcessStats>,
 }
 
-/// Measures.
+/// Measures the cluster's CPU usage for `duration` without sending traffic.
 ///
 /// # Errors
-/// When a node has ended or does not answer.
+/// Returns an error if a node has exited or does not respond.
 pub async fn run(
     target: &TargetCluster,
     shards: Option<u16>,

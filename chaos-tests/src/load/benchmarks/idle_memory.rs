@@ -1,4 +1,4 @@
-//! Idle connections: what memory they take.
+//! Measures the memory used by idle connections.
 
 use std::time::Duration;
 
@@ -19,58 +19,60 @@ use crate::{
     wire::{Device, TlsMode},
 };
 
-/// What to measure.
+/// The parameters of the idle memory benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// How many connections, each of its own device or radio.
+    /// The number of connections, each from a different device or radio.
     pub connections: u32,
-    /// Who connects.
+    /// The kind of client that connects.
     pub client_kind: ClientKind,
-    /// Where to.
+    /// The distribution of connections over the nodes.
     pub distribution: Distribution,
-    /// How long they are held before memory is read: longer than the pause between Pings, so that
-    /// each connection has had one.
+    /// The time to hold the connections before measuring memory. It should exceed the ping
+    /// interval, so that every connection has been pinged.
     pub hold_time: Duration,
 }
 
-/// A run with idle connections.
+/// The results of the idle memory benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct IdleMemoryReport {
-    /// How many.
+    /// The number of connections opened.
     pub connections: u32,
-    /// Who.
+    /// The kind of client that connects.
     pub who: ClientKind,
-    /// Where to.
+    /// The distribution of connections over the nodes.
     pub at: Distribution,
-    /// `plain` or `tls`.
+    /// The transport security: `plain` or `tls`.
     pub security: &'static str,
-    /// How long it took to make them.
+    /// The time taken to open the connections, in seconds.
     pub connect_seconds: f64,
-    /// How long they were held.
+    /// The time for which the connections were held, in seconds.
     pub held_seconds: f64,
-    /// How many were still there at the end.
+    /// The number of connections still open at the end.
     pub alive: u32,
-    /// More resident memory than before the connections at a node that holds them, for each that it
-    /// holds.
+    /// The growth in resident memory per connection on the node that holds it, in bytes.
     pub bytes_at_holder: f64,
-    /// The same at a node that holds none of them, for each that there is; nothing where all hold.
+    /// The growth in resident memory per connection on each other node, in bytes. `None` if all
+    /// nodes hold connections.
     pub bytes_at_others: Option<f64>,
-    /// The nodes before any of this run's devices was registered, or radios was there.
+    /// Node statistics before any client of this run was registered.
     pub fresh: Vec<ProcessStats>,
-    /// With all of them known and on the disk, before the first connection that counts.
+    /// Node statistics after all clients were registered and checkpointed, but before they
+    /// connected.
     pub registered: Vec<ProcessStats>,
-    /// With all connections.
+    /// Node statistics with all connections open.
     pub connected: Vec<ProcessStats>,
 }
 
-/// Opens the connections, holds them, measures.
+/// Opens the connections, holds them and measures the nodes' memory.
 ///
 /// # Errors
-/// When a device cannot be registered, or somebody cannot connect.
+/// Returns an error if a client cannot register or connect.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryReport> {
     let initial = target.current_stats()?;
     let clients = RegisteredClients::register(target, params).await?;
-    // What the database keeps of them once they are on the disk is none of a connection's memory.
+    // Wait for the checkpoint, so that database memory for the registrations is not attributed to
+    // connections.
     sleep(SETTLE_DELAY).await;
     let registered = target.current_stats()?;
     let started = Instant::now();
@@ -87,7 +89,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryRep
     sleep(params.hold_time).await;
     let connected = target.current_stats()?;
     let growth = resident_growth(&registered, &connected);
-    let first = target.endpoints().first().context("a cluster has a node")?;
+    let first = target.endpoints().first().context("the cluster has no nodes")?;
     let (at_holder, at_others) =
         bytes_per_connection(params.distribution, params.connections, &growth);
     Ok(IdleMemoryReport {
@@ -109,14 +111,14 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryRep
     })
 }
 
-/// Those whom the cluster knows already.
+/// Clients that are already registered with the cluster.
 enum RegisteredClients {
     Devices(Vec<Device>),
     Radios(Vec<u32>),
 }
 
 impl RegisteredClients {
-    /// Registers devices; radios have been there once.
+    /// Registers the clients. Radios are registered by connecting once.
     async fn register(target: &TargetCluster, params: Params) -> Result<Self> {
         if params.client_kind == ClientKind::Devices {
             return Ok(Self::Devices(
@@ -135,13 +137,13 @@ impl RegisteredClients {
     }
 }
 
-/// By how many bytes each node grew.
+/// Returns the growth in each node's resident memory, in bytes.
 fn resident_growth(before: &[ProcessStats], after: &[ProcessStats]) -> Vec<f64> {
     let resident = |node: &ProcessStats| node.resident_bytes as f64;
     before.iter().zip(after).map(|(before, after)| resident(after) - resident(before)).collect()
 }
 
-/// Bytes a connection at those who hold them, and at the others.
+/// Returns the bytes per connection on the nodes that hold connections, and on the other nodes.
 fn bytes_per_connection(
     distribution: Distribution,
     connections: u32,

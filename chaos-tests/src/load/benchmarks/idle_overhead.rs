@@ -1,4 +1,5 @@
-//! Whether many idle connections make a load slower: with and without them, in turns.
+//! Measures the effect of idle connections on throughput, in alternating runs with and without
+//! them.
 
 use anyhow::{Result, ensure};
 use serde::Serialize;
@@ -13,36 +14,37 @@ use crate::load::{
     target::TargetCluster,
 };
 
-/// What to measure.
+/// The parameters of the idle overhead benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Idle connections, over all nodes.
+    /// The total number of idle connections, spread over all nodes.
     pub connections: u32,
-    /// Pairs of loads.
+    /// The number of pairs of runs.
     pub runs: u32,
-    /// The load.
+    /// The closed-loop load to run.
     pub load: closed_loop::Params,
 }
 
-/// What came of it.
+/// The results of the idle overhead benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct IdleOverheadReport {
-    /// Idle connections.
+    /// The total number of idle connections, spread over all nodes.
     pub connections: u32,
-    /// Messages accepted a second without them: the median.
+    /// The median throughput without idle connections, in messages per second.
     pub without: f64,
-    /// With them.
+    /// The median throughput with idle connections, in messages per second.
     pub with: f64,
-    /// The rate with them against that without.
+    /// The throughput with idle connections divided by the throughput without.
     pub ratio: f64,
-    /// The loads: without, with, and so on.
+    /// The report of each run, alternating without and with idle connections.
     pub loads: Vec<LoadReport>,
 }
 
-/// Measures.
+/// Runs the idle overhead benchmark.
 ///
 /// # Errors
-/// When a device cannot be registered or connected, a connection is lost, or a load fails.
+/// Returns an error if a device cannot register or connect, an idle connection is lost, or a load
+/// run fails.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleOverheadReport> {
     let endpoints = target.endpoints();
     let idle_devices = register_devices(endpoints, "beside", params.connections).await?;
@@ -55,7 +57,10 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleOverheadR
                 .await?;
         loads.push(closed_loop::run(target, params.load).await?);
         let alive = idle_clients.alive();
-        ensure!(alive == params.connections, "{alive} idle connections are left");
+        ensure!(
+            alive == params.connections,
+            "some idle connections were closed: only {alive} remain"
+        );
     }
     let rates = |first| loads.iter().skip(first).step_by(2).map(|load| load.accepted_per_second);
     let (without, with) = (median(rates(0)), median(rates(1)));

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! The individual benchmarks of the `load` program, one per module.
 
 pub mod calls;
 pub mod closed_loop;

@@ -1,5 +1,5 @@
-//! Records of Mosaic: submissions beside messages of the same size, and a query among many records beside the same among
-//! few.
+//! Mosaic benchmark. It compares record submissions with messages of the same size, and query
+//! latency on a large and a small data set.
 
 use std::{cell::Cell, net::Ipv4Addr, ops::Range, time::Duration};
 
@@ -24,67 +24,72 @@ use crate::{
     wire::{ClientEndpoint, DialOptions, mosaic::MosaicClient},
 };
 
-/// Of a record, and of a message's content.
+/// The size of a record, and of the messages that it is compared with, in bytes.
 const RECORD_BYTES: usize = 256;
-/// What a record has beside its payload.
+/// The size of a record without its payload, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 216;
-/// Records that are few.
+/// The number of records in the small data set.
 const BASELINE_RECORDS: u64 = 1_000;
-/// Records that are signed ahead, while nothing is measured.
+/// The number of records per round. They are signed before the round is timed.
 const RECORDS_PER_ROUND: u64 = 100_000;
-/// What a query asks for.
+/// The number of records that each query requests.
 const QUERY_LIMIT: u16 = 50;
 
-/// What to measure.
+/// The parameters of the Mosaic records benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Submissions at once; and as many messages.
+    /// The number of submissions in flight, and also of messages.
     pub in_flight: u32,
-    /// How many records there are in the end.
+    /// The number of records in the large data set.
     pub records: u64,
-    /// For how long messages are sent, and queries asked.
+    /// The duration of each message run and of the query phase.
     pub duration: Duration,
-    /// How long the nodes are left alone before that: until their rows are on disk.
+    /// The time to wait before the queries, so that the records are checkpointed to disk.
     pub settle_delay: Duration,
 }
 
-/// Messages and records from the same number of clients with as many in flight, on a fresh cluster each.
+/// The throughput of messages and records with the same clients and concurrency, each on a new
+/// cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct RateComparison {
-    /// Accepted a second; they are read and acknowledged at once.
+    /// Messages accepted per second, while recipients read and acknowledge them immediately.
     pub messages_per_second: f64,
-    /// Accepted a second, of 100,000. Each client is an author.
+    /// Records accepted per second, over at most 100,000 records. Each client is a different
+    /// author.
     pub records_per_second: f64,
-    /// The one against the other.
+    /// The record rate divided by the message rate.
     pub rate_ratio: f64,
 }
 
-/// What came of it.
+/// The results of the Mosaic records benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct RecordsReport {
-    /// From twelve clients who share what is in flight, as in `load closed`.
+    /// The comparison with 12 clients that pipeline their requests, as in `load closed`.
     pub pipelined: RateComparison,
-    /// From as many clients as are in flight, of whom each waits for its answer.
+    /// The comparison with one client per request in flight, each waiting for its response.
     pub one_by_one: RateComparison,
-    /// Records accepted a second in each round of 100,000, one by one, while they become many.
+    /// Records accepted per second in each round of 100,000 as the data set grows, without
+    /// pipelining.
     pub records_per_second: Vec<f64>,
-    /// Until one author's latest 50 had come, among 1,000 records …
+    /// The latency of a query for one author's latest 50 records, in a data set of 1,000.
     pub among_few: LatencySummary,
-    /// … and among all.
+    /// The latency of a query for one author's latest 50 records, in the large data set.
     pub among_many: LatencySummary,
-    /// The medians against each other.
+    /// The median query latency in the large data set divided by that in the small one.
     pub times_as_long: f64,
 }
 
-/// Measures it on two clusters of its own, which are asked in turns.
+/// Runs the Mosaic records benchmark. Queries alternate between a cluster with few records and one
+/// with many.
 ///
 /// # Errors
-/// When something is not accepted, or a query finds something else than it should.
+/// Returns an error if a record or message is rejected, or if a query returns the wrong number of
+/// records.
 pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RecordsReport> {
     let Params { in_flight, records, duration, settle_delay } = params;
     ensure!(
         records >= u64::from(in_flight) * u64::from(QUERY_LIMIT),
-        "too few for {QUERY_LIMIT} an author"
+        "too few records: each author needs at least {QUERY_LIMIT}"
     );
     let pipelined =
         compare_rates(spec, params, closed_loop::DEFAULT_SENDERS.min(in_flight)).await?;
@@ -95,7 +100,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RecordsReport> {
         let end = records.min(first + RECORDS_PER_ROUND);
         records_per_second
             .push(publish(large_cluster.endpoints(), (in_flight, in_flight), first..end).await?);
-        eprintln!("{end} of {records} records");
+        eprintln!("submitted {end} of {records} records");
     }
     let small_cluster = start_mosaic_cluster(spec).await?;
     publish(
@@ -159,7 +164,8 @@ fn author_key(number: u32) -> SecretKey {
     SecretKey::new(&std::array::from_fn(|index| number.to_le_bytes()[index % 4]))
 }
 
-/// From an address of its own: one may submit little.
+/// Connects a Mosaic client from its own source address, because submissions are limited per
+/// address.
 async fn connect(endpoint: &ClientEndpoint, number: u32) -> Result<MosaicClient> {
     let source = Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 40, 0, 1)) + number);
     let dial =
@@ -167,8 +173,8 @@ async fn connect(endpoint: &ClientEndpoint, number: u32) -> Result<MosaicClient>
     timeout(REQUEST_TIMEOUT, MosaicClient::connect(dial)).await?
 }
 
-/// Publishes the records of these numbers, by authors who share what is in flight. Answers how many a second until the first of
-/// them was done: from then on fewer are in flight.
+/// Publishes the records with the given numbers, dividing `in_flight` among the authors. Returns
+/// records per second, measured until the first author finishes and concurrency drops.
 async fn publish(
     endpoints: &[ClientEndpoint],
     (authors, in_flight): (u32, u32),
@@ -191,7 +197,7 @@ async fn publish(
         };
         let numbers = numbers.clone().skip(author_index as usize).step_by(authors as usize);
         let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
-        // The remainder goes to the first ones.
+        // The first authors each take one submission of the remainder.
         let window = in_flight / authors + u32::from(author_index < in_flight % authors);
         tasks.push(submit(
             connect(endpoint, author_index).await?,
@@ -202,12 +208,13 @@ async fn publish(
     }
     let started = Instant::now();
     let done = try_join_all(tasks).await?;
-    let (finished_at, count) = done.into_iter().min().context("there is no author")?;
+    let (finished_at, count) = done.into_iter().min().context("at least one author is required")?;
     Ok(count as f64 / (finished_at - started).as_secs_f64())
 }
 
-/// Keeps `window` in flight. As with messages, all answers that have come are taken before the next ones are said, together.
-/// Answers when it was done, and how many of all authors were `accepted` then.
+/// Submits records with `window` in flight. Reads all available responses before it sends the next
+/// batch, as the message benchmark does. Returns the finish time and the value of `accepted` at
+/// that time.
 async fn submit(
     mut client: MosaicClient,
     submissions: Vec<MosaicMessage>,
@@ -219,13 +226,17 @@ async fn submit(
         let end = submissions.len().min(acked + window);
         client.send_all(&submissions[sent..end]).await?;
         sent = end;
-        let first =
-            timeout(REQUEST_TIMEOUT, client.recv()).await.context("a record is not answered")?;
+        let first = timeout(REQUEST_TIMEOUT, client.recv())
+            .await
+            .context("timed out waiting for a submission result")?;
         let mut response = Some(first);
         while let Some(message) = response {
             match message? {
                 MosaicMessage::SubmissionResult(ResultCode::ACCEPTED, _) => acked += 1,
-                other => bail!("{other:?}; nodes take no records on a disk that is 60 % full"),
+                other => bail!(
+                    "record was not accepted: {other:?} (nodes reject records once their disk \
+                     is 60% full)"
+                ),
             }
             accepted.set(accepted.get() + 1);
             response = if acked < sent { client.recv().now_or_never() } else { None };
@@ -234,7 +245,7 @@ async fn submit(
     Ok((Instant::now(), accepted.get()))
 }
 
-/// Asks for the latest records of each of so many authors.
+/// Queries the latest records of each of the first `authors` authors, and records the latencies.
 async fn measure_queries(
     endpoint: &ClientEndpoint,
     authors: u32,
@@ -249,7 +260,7 @@ async fn measure_queries(
             count += 1;
         }
         histogram.record(started.elapsed());
-        ensure!(count == QUERY_LIMIT, "a query found {count} records");
+        ensure!(count == QUERY_LIMIT, "a query returned the wrong number of records: {count}");
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! A rate, whatever the answers: each latency counts from the time at which its message was to be
-//! sent, so a stall shows in all the messages that should have been sent meanwhile.
+//! Open-loop latency benchmark. It sends at a fixed rate, regardless of responses.
+//!
+//! Latency is measured from each message's scheduled send time. A stall therefore affects every
+//! message that was due during it, which avoids coordinated omission.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -22,35 +24,35 @@ use crate::{
     wire::{RestClient, WsClient, WsReader},
 };
 
-/// How long answers may take after the last message.
+/// Maximum time to wait for responses after the last message is sent.
 const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// One connection of each sender for so many messages a second, over REST: so that at a low rate
-/// none idles so long that the relay closes it.
+/// Each sender opens one REST connection per this many messages per second. At low rates, more
+/// connections would idle until the relay closed them.
 const RATE_PER_REST_CONNECTION: u32 = 100;
-/// The most connections of a sender over REST: 384 of all together.
+/// The maximum number of REST connections per sender, which gives 384 in total.
 const MAX_REST_CONNECTIONS: u32 = 32;
 
-/// What to measure.
+/// The parameters of an open-loop run.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Messages a second.
+    /// The send rate, in messages per second.
     pub rate: u32,
-    /// What is sent.
+    /// The transport, mailboxes, message size and duration.
     pub traffic: TrafficConfig,
 }
 
-/// More is asked than can be sent: messages that are due pile up.
+/// The error returned when messages become due faster than they can be sent.
 #[derive(Debug, thiserror::Error)]
-#[error("the rate cannot be kept")]
+#[error("the requested rate cannot be sustained")]
 pub struct RateNotSustained;
 
-/// Runs the load.
+/// Runs the open-loop benchmark.
 ///
 /// # Errors
-/// When a connection fails, the rate cannot be kept ([`RateNotSustained`]), or a message is not delivered at
-/// all.
+/// Returns [`RateNotSustained`] if the senders fall too far behind. Also fails if a connection
+/// breaks or an accepted message is never delivered.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
-    ensure!(params.rate > 0, "a rate of nothing");
+    ensure!(params.rate > 0, "the rate must be positive");
     let rest_connections = (params.rate / RATE_PER_REST_CONNECTION).clamp(1, MAX_REST_CONNECTIONS);
     let mut fleet =
         Fleet::connect(target.endpoints(), DEFAULT_SENDERS, rest_connections, &params.traffic)
@@ -87,11 +89,13 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     pacer.await??;
     let senders_done = async {
         while let Some(result) = senders.join_next().await {
-            result.context("a sender failed")??;
+            result.context("a sender task failed")??;
         }
         Ok::<_, anyhow::Error>(())
     };
-    timeout(FINAL_RESPONSE_TIMEOUT, senders_done).await.context("messages were not answered")??;
+    timeout(FINAL_RESPONSE_TIMEOUT, senders_done)
+        .await
+        .context("timed out waiting for the final responses")??;
     let drain_time = fleet.drain().await?;
     let profile = LoadProfile {
         mode: LoadModel::Open,
@@ -102,14 +106,14 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
-/// Keeps the rate from a thread of its own: the async timer has a resolution of a millisecond,
-/// which would be most of the latency that is measured.
+/// Schedules messages on a dedicated thread. Tokio's timer has a resolution of 1 ms, which would
+/// dominate the measured latency.
 struct Pacer {
     rate: u32,
     counters: Arc<Counters>,
     mailboxes: Arc<Vec<String>>,
     content: Arc<str>,
-    /// With the number of connections that each is emptied by.
+    /// Each sender's queue, with the number of connections that consume it.
     queues: Vec<(Arc<SendQueue>, usize)>,
 }
 
@@ -130,7 +134,8 @@ impl Pacer {
             }
             let wait = send_at.saturating_sub(self.counters.started.elapsed());
             if !wait.is_zero() {
-                // An early wake-up by a signal sends one message a little early.
+                // If a signal interrupts the wait, one message is sent slightly early, which is
+                // harmless.
                 let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));
             }
             let id = message_id(self.counters.run_id, send_at, number);
@@ -145,7 +150,7 @@ impl Pacer {
     }
 }
 
-/// Writes what is due and reads the answers, until each message has one.
+/// Sends queued messages over a WebSocket and reads responses until every message has one.
 async fn run_ws_sender(
     socket: WsClient,
     queue: Arc<SendQueue>,
@@ -157,7 +162,7 @@ async fn run_ws_sender(
         while let Some(scheduled) = queue.recv().await {
             writer.feed_text(scheduled.text).await?;
             written += 1;
-            // What is due already goes into the same packet.
+            // Batch messages that are already due into the same write.
             while let Some(scheduled) = queue.try_recv() {
                 writer.feed_text(scheduled.text).await?;
                 written += 1;
@@ -170,7 +175,7 @@ async fn run_ws_sender(
     let (mut written, mut responses) = (None, 0);
     while written != Some(responses) {
         tokio::select! {
-            // Answers first: their time is what is measured.
+            // Prefer responses, because their arrival time is what the benchmark measures.
             biased;
             response = read_response(&mut reader, &counters) => {
                 response?;
@@ -182,14 +187,14 @@ async fn run_ws_sender(
     Ok(())
 }
 
-/// Takes down one answer. Safe to drop.
+/// Reads and records one response. This function is cancel safe.
 async fn read_response(reader: &mut WsReader, counters: &Counters) -> Result<()> {
     let text = reader.next_text().await?;
     let frame = parse_summary(&text)?;
     match (&*frame.kind, &frame.message_id, frame.code) {
         ("accepted", Some(id), _) => counters.record_accepted(id),
         (_, _, Some(code)) => counters.record_rejected(&code),
-        _ => anyhow::bail!("a sender was answered {text}"),
+        _ => anyhow::bail!("unexpected response to a send: {text}"),
     }
     Ok(())
 }
@@ -200,7 +205,7 @@ async fn run_rest_sender(
     counters: Arc<Counters>,
 ) -> Result<()> {
     while let Some(scheduled) = queue.recv().await {
-        // A refusal is counted; the next message is due when it is due.
+        // Rejections are counted, but an open loop does not back off.
         let _code = post_message(&mut rest, scheduled.text, &scheduled.id, &counters).await?;
     }
     Ok(())

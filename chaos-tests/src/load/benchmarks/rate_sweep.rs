@@ -1,4 +1,4 @@
-//! Latency against rate: open loops at rising rates, until one cannot be kept.
+//! Rate sweep benchmark. It runs open loops at increasing rates until the cluster cannot keep up.
 
 use anyhow::{Result, ensure};
 use serde::Serialize;
@@ -11,31 +11,31 @@ use crate::load::{
     target::TargetCluster,
 };
 
-/// Of the messages of a rate that is kept so many are accepted in the measured time: what is under
-/// way at its end is not counted.
+/// The fraction of the requested rate that must be accepted for it to count as sustained. It is
+/// below 1 because messages still in flight at the end are not counted.
 const SUSTAINED_RATIO: f64 = 0.98;
 
-/// What to measure.
+/// The parameters of a rate sweep.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// Messages a second, rising.
+    /// The rates to test in messages per second, in increasing order.
     pub rates: Vec<u32>,
-    /// What is sent.
+    /// The transport, mailboxes, message size and duration.
     pub traffic: TrafficConfig,
 }
 
-/// What came of it.
+/// The results of a rate sweep.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SweepReport {
-    /// The highest rate that was kept.
+    /// The highest sustained rate, in messages per second.
     pub kept: Option<u32>,
-    /// Why no higher one was tried, where there was one.
+    /// The reason why the sweep stopped early, if it did.
     pub stopped: Option<String>,
-    /// The runs; the last one may be one whose rate was not kept.
+    /// The report of each run. The last run may not have sustained its rate.
     pub runs: Vec<LoadReport>,
 }
 
-/// Rates from one to another, in steps of equal ratio, both among them.
+/// Returns geometrically spaced rates from `from` to `to`, inclusive.
 pub fn geometric_rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
     let last = steps.saturating_sub(1).max(1);
     let ratio = f64::from(to.max(1)) / f64::from(from.max(1));
@@ -48,30 +48,30 @@ pub fn geometric_rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
     rates
 }
 
-/// Runs each rate in turn.
+/// Runs an open loop at each rate, stopping at the first rate that is not sustained.
 ///
 /// # Errors
-/// When the first one fails, or the rates do not rise.
+/// Returns an error if the rates are not in increasing order or the first run fails.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> {
-    ensure!(params.rates.is_sorted(), "the rates do not rise");
+    ensure!(params.rates.is_sorted(), "the rates must be in increasing order");
     let mut report = SweepReport { kept: None, stopped: None, runs: Vec::new() };
     for rate in params.rates {
-        eprintln!("{rate} a second");
+        eprintln!("testing {rate} messages/s");
         let run = match open_loop::run(target, open_loop::Params { rate, traffic: params.traffic })
             .await
         {
             Ok(run) => run,
             Err(error) if report.runs.is_empty() => return Err(error),
-            // What was sent is still under way: nothing can be measured after it.
+            // Stop here, because messages still in flight would distort any further run.
             Err(error) => {
-                report.stopped = Some(format!("{rate} a second: {error:#}"));
+                report.stopped = Some(format!("{rate} messages/s failed: {error:#}"));
                 break;
             }
         };
         let is_sustained = run.accepted_per_second >= SUSTAINED_RATIO * f64::from(rate);
         report.runs.push(run);
         if !is_sustained {
-            report.stopped = Some(format!("{rate} a second are not kept"));
+            report.stopped = Some(format!("{rate} messages/s was not sustained"));
             break;
         }
         report.kept = Some(rate);
@@ -80,7 +80,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> 
 }
 
 impl SweepReport {
-    /// The picture: end-to-end latency against rate.
+    /// Returns an SVG plot of end-to-end latency against rate.
     pub fn plot(&self) -> String {
         let points = self.runs.iter().map(|run| Point {
             rate: f64::from(run.load),
@@ -88,7 +88,7 @@ impl SweepReport {
             p99_ms: run.deliver.p99_ms,
             max_ms: run.deliver.max_ms,
         });
-        let Some(run) = self.runs.first() else { return plot::render("nothing was measured", &[]) };
+        let Some(run) = self.runs.first() else { return plot::render("No measurements", &[]) };
         let title = format!(
             "End-to-end latency against rate: {}, {} mailboxes, {} bytes, {} nodes, {:.0} s each",
             match run.over {

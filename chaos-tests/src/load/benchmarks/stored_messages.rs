@@ -1,4 +1,5 @@
-//! Messages that wait: what memory they take, and whether others are slower for them.
+//! Measures the effect of a backlog of stored messages on memory use and on the throughput of other
+//! mailboxes.
 
 use std::time::Duration;
 
@@ -17,69 +18,72 @@ use crate::load::{
     target::TargetCluster,
 };
 
-/// Syncs in each measurement of the disk.
+/// The number of syncs in each disk latency measurement.
 const FSYNC_SAMPLES: u32 = 1_000;
 
-/// What to measure.
+/// The parameters of the stored messages benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// Messages that wait at first, for comparison.
+    /// The number of messages in the small backlog, which is the baseline.
     pub baseline: u64,
-    /// Messages that wait in the end.
+    /// The number of messages in the large backlog.
     pub messages: u64,
-    /// Mailboxes they wait in.
+    /// The number of mailboxes that hold the backlog.
     pub mailboxes: u32,
-    /// How long nothing happens before memory is read: longer than the 30 s after which what has
-    /// changed goes from memory to the disk.
+    /// The time to wait before measuring memory. It should exceed the 30 s checkpoint interval.
     pub settle_delay: Duration,
-    /// Loads with each of both; none leaves rates out.
+    /// The number of load runs per backlog size. 0 skips the throughput measurement.
     pub runs: u32,
-    /// The load, to other mailboxes.
+    /// The closed-loop load, which uses different mailboxes from the backlog.
     pub load: closed_loop::Params,
 }
 
-/// So many messages wait.
+/// The measurements at one backlog size.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StageReport {
-    /// How many.
+    /// The number of stored messages.
     pub messages: u64,
-    /// How long it took to send what was added.
+    /// The time taken to send the messages added in this stage, in seconds.
     pub fill_seconds: f64,
-    /// The nodes right after that.
+    /// Node statistics immediately after the messages were sent.
     pub filled: Vec<ProcessStats>,
-    /// The nodes when they had settled.
+    /// Node statistics after the settle delay.
     pub settled: Vec<ProcessStats>,
-    /// How long they then still worked before the loads, in seconds.
+    /// The additional time spent waiting for the nodes to become idle before the load runs, in
+    /// seconds.
     pub rest_seconds: f64,
-    /// Resident memory of a node then, in MiB: the one that has most.
+    /// The highest resident memory of any node after the settle delay, in MiB.
     pub resident_mib_most: f64,
-    /// The disk, before the loads.
+    /// The disk's sync latency before the load runs.
     pub disk: FsyncReport,
-    /// Messages accepted a second: the median of the loads.
+    /// The median throughput of the load runs, in messages per second.
     pub accepted_per_second: Option<f64>,
-    /// The loads.
+    /// The report of each load run.
     pub loads: Vec<LoadReport>,
 }
 
-/// What came of it.
+/// The results of the stored messages benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StoredMessagesReport {
-    /// Mailboxes that messages waited in.
+    /// The number of mailboxes that hold the backlog.
     pub mailboxes: u32,
-    /// Content of each message.
+    /// The message size, in bytes.
     pub content_bytes: usize,
-    /// The rate with all messages waiting against that with the baseline.
+    /// The throughput with the large backlog divided by the throughput with the baseline.
     pub ratio: Option<f64>,
-    /// With the baseline, and with all.
+    /// The measurements with the baseline and with the large backlog.
     pub stages: [StageReport; 2],
 }
 
-/// Fills, waits, measures; and again.
+/// Stores the baseline and measures the cluster, then repeats this with the large backlog.
 ///
 /// # Errors
-/// When something is not accepted, or a load fails.
+/// Returns an error if messages are rejected or a load run fails.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<StoredMessagesReport> {
-    ensure!(params.baseline <= params.messages, "the baseline is more than all messages");
+    ensure!(
+        params.baseline <= params.messages,
+        "the baseline must not exceed the total number of messages"
+    );
     let before = run_stage(target, params, 0, params.baseline).await?;
     let after = run_stage(target, params, params.baseline, params.messages).await?;
     Ok(StoredMessagesReport {
@@ -100,7 +104,7 @@ async fn run_stage(
     from: u64,
     messages: u64,
 ) -> Result<StageReport> {
-    eprintln!("{messages} messages are to wait in up to {} mailboxes", params.mailboxes);
+    eprintln!("storing {messages} messages in up to {} mailboxes", params.mailboxes);
     let started = Instant::now();
     let content_bytes = params.load.traffic.content_bytes;
     let prefill = Prefill { messages, mailboxes: params.mailboxes, content_bytes };
@@ -111,7 +115,8 @@ async fn run_stage(
     let filled = target.current_stats()?;
     sleep(params.settle_delay).await;
     let settled = target.current_stats()?;
-    // What is measured is messages that are stored, not the storing of them.
+    // Wait for background work to finish, to measure the cost of holding messages rather than of
+    // writing them.
     let idle_wait = match params.runs {
         0 => Duration::ZERO,
         _ => target.wait_until_idle().await?,
@@ -119,7 +124,7 @@ async fn run_stage(
     let disk = fsync::run(FSYNC_SAMPLES).await?;
     let mut loads = Vec::new();
     for run in 1..=params.runs {
-        eprintln!("{messages} wait: load {run} of {}", params.runs);
+        eprintln!("{messages} messages stored: run {run} of {}", params.runs);
         loads.push(closed_loop::run(target, params.load).await?);
     }
     let max_resident = settled.iter().map(|node| node.resident_bytes).max().unwrap_or(0);

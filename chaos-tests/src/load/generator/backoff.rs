@@ -1,5 +1,5 @@
-//! What becomes of a message that was refused: its place in the window waits, so that a closed loop
-//! does not flood a relay that has said no.
+//! Backoff for rejected messages in a closed loop. A rejected message's window slot stays unused
+//! for a while, so that senders do not flood the relay.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -7,19 +7,18 @@ use tokio::time::{Instant, sleep};
 
 use super::counters::Counters;
 
-/// How many messages must have been delivered before the next attempt at a full mailbox: three
-/// quarters of the 10,000 that it may have. Each time that it is full all that is in flight is
-/// refused, so that is to be seldom; and its recipient is not to idle meanwhile.
+/// The number of deliveries to wait for before retrying a full mailbox, which is 75% of its
+/// 10,000-message quota. A full mailbox rejects everything in flight, so it should fill rarely, but
+/// its recipient should not run out of messages.
 const DELIVERIES_BEFORE_RETRY: u64 = 7_500;
-/// When a place is used again in any case: what the relay asks for (`Retry-After`) with a full
-/// mailbox.
+/// The maximum backoff after a `mailbox_full` rejection. It equals the relay's `Retry-After` value.
 const MAX_MAILBOX_FULL_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a place waits after other refusals: an election, or a queue that was full.
+/// The backoff after other rejections, such as those caused by an election or a full queue.
 const DEFAULT_BACKOFF: Duration = Duration::from_millis(100);
-/// Between two looks.
+/// The interval between checks of whether a backoff has ended.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// When a place in a window may be used again.
+/// The delivery count or deadline at which a window slot may be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RetryCondition {
     delivered: u64,
@@ -42,18 +41,18 @@ impl RetryCondition {
     }
 }
 
-/// The places of a window that wait.
+/// The window slots that are backing off.
 #[derive(Debug, Default)]
 pub(crate) struct BackoffSlots(Vec<RetryCondition>);
 
 impl BackoffSlots {
-    /// One more waits, after an answer with `code`.
+    /// Starts the backoff of one slot after a rejection with the given error code.
     pub(crate) fn park(&mut self, code: &str, counters: &Counters) {
         let delivered = counters.delivered.load(Ordering::Relaxed);
         self.0.push(RetryCondition::for_rejection(code, delivered, Instant::now()));
     }
 
-    /// Lets those go that have waited long enough; answers how many.
+    /// Releases the slots whose backoff has ended, and returns their number.
     pub(crate) fn release_ready(&mut self, counters: &Counters) -> u32 {
         if self.0.is_empty() {
             return 0;
@@ -69,7 +68,7 @@ impl BackoffSlots {
     }
 }
 
-/// Waits as long as a place waits that was refused with `code`, or until the run is over.
+/// Waits for the backoff that applies to the error code, or until the run ends.
 pub(crate) async fn back_off(code: &str, counters: &Counters) {
     let mut slots = BackoffSlots::default();
     slots.park(code, counters);

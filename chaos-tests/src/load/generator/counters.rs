@@ -1,4 +1,4 @@
-//! What the clients of a run count, and how their messages are told apart and timed.
+//! The shared counters of a load run, and message ids that encode their send time.
 
 use std::{
     borrow::Cow,
@@ -17,39 +17,40 @@ use tokio::time::Instant;
 use super::traffic::TrafficConfig;
 use crate::load::histogram::LatencyHistogram;
 
-/// The part of a frame, or of an answer, that load looks at.
+/// The fields of a frame or REST response that the load generator needs.
 #[derive(Debug, Deserialize)]
 pub(crate) struct FrameSummary<'a> {
     #[serde(borrow, rename = "type")]
     pub(crate) kind: Cow<'a, str>,
     #[serde(borrow, default)]
     pub(crate) message_id: Option<Cow<'a, str>>,
-    /// What an error is.
+    /// The error code, if the frame is an error.
     #[serde(borrow, default)]
     pub(crate) code: Option<Cow<'a, str>>,
     #[serde(default)]
     pub(crate) seq: u64,
 }
 
-/// Reads a frame.
+/// Parses the relevant fields of a JSON frame.
 pub(crate) fn parse_summary(text: &str) -> Result<FrameSummary<'_>> {
-    serde_json::from_str(text).context("a frame that is not as agreed")
+    serde_json::from_str(text).context("cannot parse a frame from the relay")
 }
 
-/// A `message` frame, which is a body for REST, too: fields that are not known are ignored. Ids and
-/// Base64 need no escapes.
+/// Builds a `message` frame. It also works as a REST body, because unknown fields are ignored. Ids
+/// and Base64 need no JSON escaping.
 pub(crate) fn message_frame(mailbox: &str, id: &str, content: &str) -> String {
     format!(
         r#"{{"type":"message","recipient_id":"{mailbox}","message_id":"{id}","content":"{content}"}}"#
     )
 }
 
-/// When a message was (to be) sent: it is in its id, so that whoever sees it can tell its age.
+/// Builds a message id that encodes the scheduled send time, so that any receiver can compute the
+/// latency.
 pub(crate) fn message_id(run_id: u32, sent_at: Duration, number: u64) -> String {
     format!("{run_id:08x}-{:x}-{number:x}", sent_at.as_micros())
 }
 
-/// The time in an id of this run.
+/// Returns the send time encoded in a message id, or `None` if the id is not from this run.
 pub(crate) fn parse_send_time(run_id: u32, id: &str) -> Option<Duration> {
     let mut parts = id.split('-');
     let (id_prefix, micros) = (parts.next()?, parts.next()?);
@@ -57,16 +58,16 @@ pub(crate) fn parse_send_time(run_id: u32, id: &str) -> Option<Duration> {
     id_prefix.then_some(Duration::from_micros(u64::from_str_radix(micros, 16).ok()?))
 }
 
-/// What all clients of a run count.
+/// The counters and histograms shared by all clients of a run.
 #[derive(Debug)]
 pub(crate) struct Counters {
-    /// Tells this run's messages.
+    /// A random id that identifies this run's messages.
     pub(crate) run_id: u32,
-    /// Zero of the run's clock.
+    /// The start of the run, from which all times are measured.
     pub(crate) started: Instant,
-    /// What was sent before this time is not measured.
+    /// The end of the warm-up. Messages sent earlier are not measured.
     pub(crate) measure_from: Duration,
-    /// What happens after this time is not measured.
+    /// The end of the measurement. Later events are not measured.
     pub(crate) measure_until: Duration,
     pub(crate) accepted: AtomicU64,
     pub(crate) accepted_measured: AtomicU64,
@@ -96,12 +97,12 @@ impl Counters {
         })
     }
 
-    /// Whether nothing is to be sent any more.
+    /// Returns `true` if the run has ended and senders should stop.
     pub(crate) fn is_finished(&self) -> bool {
         self.started.elapsed() >= self.measure_until
     }
 
-    /// Counts a message that was accepted now.
+    /// Records that a message has just been accepted.
     pub(crate) fn record_accepted(&self, id: &str) {
         self.accepted.fetch_add(1, Ordering::Relaxed);
         if let Some(latency) = self.measured_latency(id) {
@@ -110,8 +111,8 @@ impl Counters {
         }
     }
 
-    /// Counts a message that was delivered now as number `seq` of its mailbox, and answers with what
-    /// number the next one comes. One priority is used: numbers rise by one.
+    /// Records a delivery with sequence number `seq`, and returns the next expected number. All
+    /// messages have the same priority, so the numbers are consecutive.
     pub(crate) fn record_delivered(&self, id: &str, seq: u64, expected_seq: u64) -> u64 {
         self.delivered.fetch_add(1, Ordering::Relaxed);
         if seq != expected_seq {
@@ -124,7 +125,7 @@ impl Counters {
         seq + 1
     }
 
-    /// Counts an answer other than *accepted*.
+    /// Counts a rejection with the given error code.
     pub(crate) fn record_rejected(&self, code: &str) {
         let mut rejected = self.rejected.lock().unwrap_or_else(PoisonError::into_inner);
         match rejected.get_mut(code) {
@@ -133,12 +134,12 @@ impl Counters {
         }
     }
 
-    /// Answers other than *accepted*, by code.
+    /// Returns the number of rejections by error code.
     pub(crate) fn rejections(&self) -> BTreeMap<String, u64> {
         self.rejected.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How far the run is, for whoever waits for it.
+    /// Returns a one-line summary of the run's progress.
     pub(crate) fn progress_line(&self) -> String {
         let seconds = self.started.elapsed().as_secs();
         let total_seconds = self.measure_until.as_secs();
@@ -146,11 +147,13 @@ impl Counters {
             [&self.accepted, &self.delivered].map(|count| count.load(Ordering::Relaxed));
         let rejected: u64 = self.rejections().into_values().sum();
         format!(
-            "{seconds} s of {total_seconds}: {accepted} accepted, {delivered} delivered, {rejected} refused"
+            "{seconds} of {total_seconds} s: {accepted} accepted, {delivered} delivered, \
+             {rejected} rejected"
         )
     }
 
-    /// How long ago a message was sent, if that is measured.
+    /// Returns the time since a message was sent, or `None` if it is outside the measurement
+    /// window.
     fn measured_latency(&self, id: &str) -> Option<Duration> {
         let now = self.started.elapsed();
         let sent_at = parse_send_time(self.run_id, id)?;
@@ -207,7 +210,7 @@ mod tests {
             counters.record_rejected(code);
         }
         assert_eq!(counters.rejections()["mailbox_full"], 2);
-        let progress = "0 s of 1: 0 accepted, 4 delivered, 3 refused";
+        let progress = "0 of 1 s: 0 accepted, 4 delivered, 3 rejected";
         assert_eq!(counters.progress_line(), progress);
     }
 }

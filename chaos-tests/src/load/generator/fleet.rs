@@ -1,4 +1,5 @@
-//! Devices: senders to be used, recipients that read and acknowledge by themselves.
+//! The devices of a load run: senders for the benchmark to drive, and recipients that read and
+//! acknowledge automatically.
 
 use std::{
     ops::Range,
@@ -25,19 +26,19 @@ use crate::wire::{
     register_with_secret,
 };
 
-/// How many devices are registered, or connected, at once.
+/// The number of devices that are registered or connected concurrently.
 pub(crate) const SETUP_CONCURRENCY: usize = 64;
-/// How long one device's registration or connecting may take.
+/// The timeout for one request, such as registering or connecting a device.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the drain may take.
+/// Maximum time for all mailboxes to become empty after a run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at something that tells nobody of itself.
+/// The interval between polls and between registration retries.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Registers `count` devices, many at once.
+/// Registers `count` devices concurrently.
 ///
 /// # Errors
-/// When one cannot be registered.
+/// Returns an error if a device cannot be registered.
 pub(crate) async fn register_devices(
     endpoints: &[ClientEndpoint],
     role: &str,
@@ -47,7 +48,7 @@ pub(crate) async fn register_devices(
         .await
 }
 
-/// Registers the devices `{name}-{number}`.
+/// Registers a device called `{name}-{number}` for each of `numbers`.
 pub(crate) async fn register_named_devices(
     endpoints: &[ClientEndpoint],
     name: &str,
@@ -65,7 +66,7 @@ pub(crate) async fn register_named_devices(
 
 async fn register_with_retry(endpoint: &ClientEndpoint, id: &str) -> Result<Device> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    // The same each time: what was not answered may have been done.
+    // Reuse the secret on retries, because a failed request may have registered the device.
     let secret = rand::random();
     loop {
         match register_with_secret(&mut endpoint.rest_client(None), id, &secret, REQUEST_TIMEOUT)
@@ -77,15 +78,15 @@ async fn register_with_retry(endpoint: &ClientEndpoint, id: &str) -> Result<Devi
             {
                 sleep(POLL_INTERVAL).await;
             }
-            Err(error) => return Err(error).context("a device could not be registered"),
+            Err(error) => return Err(error).context("cannot register a device"),
         }
     }
 }
 
-/// Connects devices, many at once.
+/// Opens a WebSocket for each device, concurrently.
 ///
 /// # Errors
-/// When one cannot connect.
+/// Returns an error if a device cannot connect.
 pub(crate) async fn connect_sockets(dials: Vec<(DialOptions, Device)>) -> Result<Vec<WsClient>> {
     stream::iter(dials)
         .map(|(dial, device)| async move {
@@ -94,40 +95,41 @@ pub(crate) async fn connect_sockets(dials: Vec<(DialOptions, Device)>) -> Result
         .buffered(SETUP_CONCURRENCY)
         .try_collect()
         .await
-        .context("a device could not connect")
+        .context("cannot connect a device")
 }
 
-/// Base64 of so many bytes, the same for all messages of a run: the relay looks into none.
+/// Returns `bytes` random bytes as Base64. All messages of a run share this content, because the
+/// relay never inspects it.
 pub(crate) fn random_content(bytes: usize) -> String {
     let mut buffer = vec![0; bytes];
     rand::rng().fill_bytes(&mut buffer);
     BASE64.encode(buffer)
 }
 
-/// A sending device's way to the relay.
+/// A sending device's connections to the relay.
 #[derive(Debug)]
 pub(crate) enum SenderConnection {
-    /// One connection, any number of messages in flight.
+    /// One WebSocket that carries any number of messages in flight.
     Ws(Box<WsClient>),
-    /// One connection for each message in flight, made at the first.
+    /// One REST connection per message in flight, each opened on first use.
     Rest(Vec<RestClient>),
 }
 
-/// Sending devices, and mailboxes whose recipients read.
+/// The sending devices of a load run, and the recipients that empty its mailboxes.
 pub(crate) struct Fleet {
     pub(crate) counters: Arc<Counters>,
     pub(crate) connections: Vec<SenderConnection>,
-    /// Device ids.
+    /// The device ids of the recipients.
     pub(crate) mailboxes: Arc<Vec<String>>,
-    /// Base64.
+    /// The Base64-encoded content of every message.
     pub(crate) content: Arc<str>,
     owners: Vec<(Device, ClientEndpoint)>,
     recipients: JoinSet<Result<()>>,
 }
 
 impl Fleet {
-    /// Registers and connects everybody, spread over the nodes; a recipient is at another node
-    /// than most of those who write to it. Each sender gets so many `lanes` over REST.
+    /// Registers and connects all devices, spread over the nodes. Most senders use a different node
+    /// from their recipient. Over REST, each sender gets `rest_connections` connections.
     pub(crate) async fn connect(
         endpoints: &[ClientEndpoint],
         senders: u32,
@@ -189,8 +191,8 @@ impl Fleet {
         })
     }
 
-    /// Waits until everything accepted was delivered and acknowledged and every mailbox is empty;
-    /// answers how long that took.
+    /// Waits until all accepted messages are delivered and every mailbox is empty. Returns the time
+    /// waited.
     pub(crate) async fn drain(mut self) -> Result<Duration> {
         let started = Instant::now();
         let outstanding = || {
@@ -199,7 +201,7 @@ impl Fleet {
         };
         while outstanding() > 0 {
             if let Some(result) = self.recipients.try_join_next() {
-                result.context("a recipient failed")??;
+                result.context("a recipient task failed")??;
             }
             if started.elapsed() > DRAIN_TIMEOUT {
                 bail!("{} accepted messages were not delivered", outstanding());

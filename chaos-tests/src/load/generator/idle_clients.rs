@@ -1,4 +1,4 @@
-//! Connections that do nothing but ping, or answer Pings.
+//! Idle clients, whose connections carry only pings.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -26,33 +26,33 @@ use crate::{
     wire::{AckMode, ClientEndpoint, Device, DialOptions, RadioClient, WireError, WsClient},
 };
 
-/// Connections from one source address: well below the 28,000 ports it has.
+/// The number of connections per source address, well below its 28,000 ephemeral ports.
 const CONNECTIONS_PER_SOURCE_IP: u32 = 10_000;
 
-/// After which a radio comes again that was not let in.
+/// The backoff before a rejected radio reconnects.
 const RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Where the connections of a crowd go.
+/// The distribution of idle connections over the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Distribution {
-    /// All to the first node.
+    /// Connect all clients to the first node.
     First,
-    /// To all nodes in turn.
+    /// Spread clients over all nodes, round-robin.
     All,
 }
 
-/// Who connects.
+/// The kind of idle client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientKind {
-    /// Devices, by WebSocket.
+    /// Devices that connect over WebSocket.
     Devices,
-    /// Radios, by MQTT.
+    /// Radios that connect over MQTT.
     Radios,
 }
 
-/// Idle connections, until it is dropped.
+/// A set of idle connections, which are closed when it is dropped.
 #[derive(Debug)]
 pub struct IdleClients {
     alive: Arc<AtomicU32>,
@@ -60,17 +60,17 @@ pub struct IdleClients {
 }
 
 impl IdleClients {
-    /// So many devices, connected over all nodes of a cluster.
+    /// Registers `connections` devices and connects them, spread over all nodes.
     ///
     /// # Errors
-    /// When one cannot be registered or connected.
+    /// Returns an error if a device cannot register or connect.
     pub async fn register_and_connect(target: &TargetCluster, connections: u32) -> Result<Self> {
         let endpoints = target.endpoints();
         let devices = register_devices(endpoints, "beside", connections).await?;
         Self::connect_devices(endpoints, Distribution::All, devices).await
     }
 
-    /// Connects each device; answers when all are connected.
+    /// Connects each device and waits until all are connected.
     pub(crate) async fn connect_devices(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -78,13 +78,14 @@ impl IdleClients {
     ) -> Result<Self> {
         let connect = async |dial, device: Device| {
             let mut socket = WsClient::connect(dial, &device.api_key, AckMode::Explicit).await?;
-            // Only the end of the connection ends this.
+            // Read and discard messages until the connection closes.
             Ok(async move { while socket.next_text().await.is_ok() {} })
         };
         Self::connect_all(endpoints, distribution, devices, connect).await
     }
 
-    /// Connects the radio of each number to the ports for radios; answers when all are connected.
+    /// Connects a radio for each node number to the MQTT endpoints, and waits until all are
+    /// connected.
     pub(crate) async fn connect_radios(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -95,7 +96,8 @@ impl IdleClients {
         Self::connect_all(endpoints, distribution, numbers, connect).await
     }
 
-    /// Has the radio of each number be there once, a few at a time: what many take at once a node may keep.
+    /// Registers radios by connecting each briefly, a few at a time. A node might retain the memory
+    /// of many simultaneous connections.
     pub(crate) async fn preregister_radios(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -106,7 +108,7 @@ impl IdleClients {
         Self::connect_all(endpoints, distribution, numbers, connect).await.map(drop)
     }
 
-    /// Connects everybody, and holds them until the connection ends.
+    /// Connects all clients and spawns a task that holds each connection open.
     async fn connect_all<T, F>(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -134,7 +136,7 @@ impl IdleClients {
         let connecting = (0..).zip(clients).map(|(number, client)| connect(dial(number), client));
         let mut connected = stream::iter(connecting).buffered(SETUP_CONCURRENCY);
         while let Some(idle) = connected.next().await {
-            let idle = idle.context("one could not connect")?;
+            let idle = idle.context("cannot connect an idle client")?;
             let alive = alive.clone();
             alive.fetch_add(1, Ordering::Relaxed);
             tasks.spawn(async move {
@@ -147,13 +149,13 @@ impl IdleClients {
         Ok(Self { alive, _tasks: tasks })
     }
 
-    /// How many are still connected.
+    /// Returns the number of clients that are still connected.
     pub(crate) fn alive(&self) -> u32 {
         self.alive.load(Ordering::Relaxed)
     }
 }
 
-/// Connects a radio, which comes again where the cluster has no time for it.
+/// Connects a radio, retrying while the cluster rejects it as busy.
 async fn connect_radio_with_retry(
     dial: DialOptions,
     number: u32,
@@ -169,22 +171,23 @@ async fn connect_radio_with_retry(
     }
 }
 
-/// Where the connections of a crowd come from.
+/// The loopback source addresses of a set of idle clients.
 #[derive(Clone, Copy, Debug)]
 struct SourceAddrs {
-    /// The two numbers in the middle of their addresses.
+    /// The second and third octets of the addresses.
     network: [u8; 2],
 }
 
 impl SourceAddrs {
-    /// Others for each crowd: the ports of the one before are not free for a minute after it. None
-    /// of them is a node's.
+    /// Picks a random subnet that no node uses. Each set of clients needs a new one, because closed
+    /// ports stay in `TIME_WAIT` for a minute.
     fn random() -> Self {
         let mut rng = rand::rng();
         Self { network: [rng.random_range(64..=250), rng.random()] }
     }
 
-    /// Of the connection with this number: one address has only some tens of thousands of ports.
+    /// Returns the source address of a connection. Several are needed because each address has only
+    /// tens of thousands of ephemeral ports.
     fn for_connection(self, number: u32) -> IpAddr {
         let [second, third] = self.network;
         IpAddr::V4(Ipv4Addr::new(

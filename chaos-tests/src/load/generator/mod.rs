@@ -1,4 +1,5 @@
-//! TODO: describe this module.
+//! The load generator: simulated senders, recipients and idle clients, and the counters that they
+//! share.
 
 pub(crate) mod backoff;
 pub(crate) mod counters;

@@ -1,4 +1,4 @@
-//! Messages that wait: many are sent to mailboxes whose devices never come again.
+//! Builds a backlog by sending messages to devices that never read them.
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::{task::JoinSet, time::sleep};
@@ -15,28 +15,29 @@ use crate::{
     wire::{ClientEndpoint, WsClient},
 };
 
-/// Messages in flight on each connection.
+/// The number of messages in flight on each connection.
 const MAX_IN_FLIGHT: u64 = 64;
-/// Messages that a sender may have to send again: leaderships move in the first seconds.
+/// The maximum number of retries per sender. Some are expected while leadership moves after
+/// startup.
 const MAX_RETRIES: u32 = 1_000;
-/// Begins each message's id; its number follows.
+/// The prefix of each message id, which is followed by the message number.
 const MESSAGE_ID_PREFIX: &str = "fill-";
 
-/// What is sent.
+/// The size and shape of a backlog to create.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefill {
-    /// How many messages are to wait at the end.
+    /// The total number of stored messages when the prefill is complete.
     pub(crate) messages: u64,
-    /// Mailboxes they go to, in turn.
+    /// The number of recipient mailboxes, used round-robin.
     pub(crate) mailboxes: u32,
-    /// Content of each, in bytes before Base64.
+    /// The message size in bytes, before Base64 encoding.
     pub(crate) content_bytes: usize,
 }
 
 impl Prefill {
-    /// Sends messages number `from` and up to the last; answers when all are accepted.
+    /// Sends the messages numbered `from` and higher, and waits until all are accepted.
     pub(crate) async fn run(&self, endpoints: &[ClientEndpoint], from: u64) -> Result<()> {
-        // For ids that nobody has registered little may wait.
+        // Register the recipients, because unregistered ids have only a small quota.
         let mailboxes_used =
             |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
         register_named_devices(
@@ -56,13 +57,14 @@ impl Prefill {
             tasks.spawn(send_messages(socket, self.mailboxes, content.clone(), numbers));
         }
         while let Some(result) = tasks.join_next().await {
-            result.context("a sender failed")??;
+            result.context("a sender task failed")??;
         }
         Ok(())
     }
 }
 
-/// The same in all stages of a run, and others in the next one on a cluster that stays.
+/// Returns the prefix of recipient ids. It is the same for all stages of a run, but differs between
+/// runs on a long-lived cluster.
 fn recipient_prefix() -> String {
     format!("fill-to-{}", std::process::id())
 }
@@ -92,10 +94,14 @@ async fn send_messages(
         }
         match read_rejection(&mut socket).await? {
             None => in_flight -= 1,
-            // Leaders settle after a start: the id makes it safe to ask again.
+            // Sends can be rejected while leadership settles. The message id makes a retry
+            // idempotent.
             Some(number) => {
                 retries += 1;
-                ensure!(retries < MAX_RETRIES, "too many messages are not accepted");
+                ensure!(
+                    retries < MAX_RETRIES,
+                    "too many messages were rejected during the prefill"
+                );
                 sleep(POLL_INTERVAL).await;
                 socket.send_text(frame(number)).await?;
             }
@@ -103,7 +109,8 @@ async fn send_messages(
     }
 }
 
-/// Reads an answer: `None` where a message was accepted, else which one was not.
+/// Reads one response. Returns `None` if the message was accepted, or the number of the rejected
+/// message.
 async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
     let text = socket.next_text().await?;
     let frame = parse_summary(&text)?;
@@ -112,5 +119,5 @@ async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
     }
     let id = frame.message_id.as_deref().and_then(|id| id.strip_prefix(MESSAGE_ID_PREFIX));
     let number = id.and_then(|number| number.parse().ok());
-    number.map(Some).with_context(|| format!("a sender was answered {text}"))
+    number.map(Some).with_context(|| format!("unexpected response to a send: {text}"))
 }

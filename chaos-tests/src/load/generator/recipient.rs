@@ -1,4 +1,4 @@
-//! Recipients: they read and acknowledge by themselves, by either way.
+//! Recipients that read and acknowledge messages automatically, over WebSocket or REST.
 
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
@@ -9,16 +9,17 @@ use hyper::StatusCode;
 use super::counters::{Counters, FrameSummary, parse_summary};
 use crate::wire::{RestClient, WsClient};
 
-/// How many messages are acknowledged with one frame at most.
+/// The maximum number of messages acknowledged in one frame.
 const MAX_ACK_BATCH: usize = 64;
-/// The most messages of one answer: what the contract allows.
+/// The number of messages requested per poll, which is the maximum that the API allows.
 const MAX_POLL_MESSAGES: usize = 1_000;
-/// How long a poll waits for messages, in seconds.
+/// The long-poll wait time, in seconds.
 const POLL_WAIT_SECONDS: u64 = 30;
-/// How long one request may take beyond that.
+/// The timeout of one request. It exceeds the long-poll wait time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads from a WebSocket and acknowledges: at once when nothing more has come, else in batches.
+/// Receives messages over a WebSocket. Acknowledges them when no more are available or when a batch
+/// is full.
 pub(crate) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Result<()> {
     let mut acks = AckBatch::for_ws();
     let mut expected_seq = 1;
@@ -39,12 +40,12 @@ pub(crate) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Res
                 expected_seq = counters.record_delivered(&id, frame.seq, expected_seq);
                 acks.add(&id);
             }
-            _ => bail!("a recipient got {text}"),
+            _ => bail!("a recipient received an unexpected frame: {text}"),
         }
     }
 }
 
-/// Polls over REST, and acknowledges all that an answer brought with one request.
+/// Long-polls for messages over REST, and acknowledges each response's messages in one request.
 pub(crate) async fn run_rest(
     mut rest: RestClient,
     device: String,
@@ -57,13 +58,13 @@ pub(crate) async fn run_rest(
     let mut expected_seq = 1;
     loop {
         let response =
-            rest.get_raw(&path, REQUEST_TIMEOUT).await.context("a recipient cannot poll")?;
+            rest.get_raw(&path, REQUEST_TIMEOUT).await.context("a recipient's poll failed")?;
         if response.status != StatusCode::OK {
-            return Err(response.parse()?.into_error()).context("a recipient was refused");
+            return Err(response.parse()?.into_error()).context("a recipient's poll was rejected");
         }
         let messages: Vec<FrameSummary<'_>> = serde_json::from_slice(&response.bytes)?;
         for message in &messages {
-            let id = message.message_id.as_deref().context("a message without an id")?;
+            let id = message.message_id.as_deref().context("a received message has no id")?;
             expected_seq = counters.record_delivered(id, message.seq, expected_seq);
             acks.add(id);
         }
@@ -73,12 +74,12 @@ pub(crate) async fn run_rest(
         let body = acks.take();
         let response = rest.post_raw("/api/v1/messages/acknowledge", body, REQUEST_TIMEOUT).await?;
         if response.status != StatusCode::OK {
-            return Err(response.parse()?.into_error()).context("an acknowledgement was refused");
+            return Err(response.parse()?.into_error()).context("an acknowledgement was rejected");
         }
     }
 }
 
-/// An acknowledgement that is being written, as JSON. Ids of a run need no escapes.
+/// Builds the JSON of an acknowledgement incrementally. The run's message ids need no escaping.
 struct AckBatch {
     prefix: &'static str,
     text: String,
@@ -86,12 +87,12 @@ struct AckBatch {
 }
 
 impl AckBatch {
-    /// Over WebSocket.
+    /// Creates an empty batch in the format of a WebSocket `ack` frame.
     fn for_ws() -> Self {
         Self::new(r#"{"type":"ack","message_ids":["#)
     }
 
-    /// Over REST.
+    /// Creates an empty batch in the format of a REST request body.
     fn for_rest() -> Self {
         Self::new(r#"{"message_ids":["#)
     }
@@ -107,7 +108,7 @@ impl AckBatch {
         self.count += 1;
     }
 
-    /// What was written; the next one begins.
+    /// Returns the finished JSON and starts a new batch.
     fn take(&mut self) -> String {
         self.count = 0;
         let mut text = std::mem::replace(&mut self.text, self.prefix.to_owned());

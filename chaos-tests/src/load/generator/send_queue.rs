@@ -1,4 +1,4 @@
-//! Messages that are due and wait for a connection of their sender.
+//! A queue of messages that are due and are waiting for one of their sender's connections.
 
 use std::{
     collections::VecDeque,
@@ -7,22 +7,22 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-/// Messages that may wait for one sender; more mean that the load generator, or the relay's
-/// back-pressure, cannot keep the rate.
+/// The queue capacity per sender. A full queue means that the load generator or the relay cannot
+/// sustain the rate.
 const MAX_QUEUED_MESSAGES: usize = 100_000;
 
-/// A message that is due.
+/// A message whose scheduled send time has arrived.
 #[derive(Debug)]
 pub(crate) struct ScheduledMessage {
     pub(crate) id: String,
     pub(crate) text: String,
 }
 
-/// A queue that one thread fills and any number of connections empty.
+/// A bounded queue with one producer thread and any number of consuming connections.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     queue: Mutex<VecDeque<ScheduledMessage>>,
-    /// A permit for each message; after the last one, for each connection.
+    /// One permit per queued message. Closing the queue adds one permit per consumer.
     available: Semaphore,
 }
 
@@ -33,7 +33,7 @@ impl Default for SendQueue {
 }
 
 impl SendQueue {
-    /// Adds one; `false` when it is full.
+    /// Appends a message. Returns `false` if the queue is full.
     pub(crate) fn push(&self, message: ScheduledMessage) -> bool {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if queue.len() >= MAX_QUEUED_MESSAGES {
@@ -44,18 +44,18 @@ impl SendQueue {
         true
     }
 
-    /// Nothing comes any more: so many connections are told when the queue is empty.
+    /// Closes the queue. Each of the `connections` consumers receives `None` once it is empty.
     pub(crate) fn close(&self, connections: usize) {
         self.available.add_permits(connections);
     }
 
-    /// The next message, when there is one; `None` at the end.
+    /// Waits for the next message. Returns `None` if the queue is closed and empty.
     pub(crate) async fn recv(&self) -> Option<ScheduledMessage> {
         self.available.acquire().await.ok()?.forget();
         self.pop()
     }
 
-    /// The next message, if there is one now.
+    /// Returns the next message if one is queued, without waiting.
     pub(crate) fn try_recv(&self) -> Option<ScheduledMessage> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let permit = self.available.try_acquire().ok()?;
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap().id, "1");
         queue.close(2);
         assert_eq!(queue.recv().await.unwrap().id, "2");
-        // Whoever only looks takes nobody's end away.
+        // `try_recv` must not consume the permits that signal the end to other consumers.
         assert!(queue.try_recv().is_none());
         assert!(queue.recv().await.is_none());
         assert!(queue.recv().await.is_none());

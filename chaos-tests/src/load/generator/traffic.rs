@@ -1,30 +1,30 @@
-//! What all loads have in common: what is sent to how many, by which way, for how long.
+//! Traffic settings shared by all load benchmarks.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-/// The relay's two ways.
+/// The transport that clients use to reach the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientTransport {
-    /// WebSocket: `message` and `ack` frames.
+    /// WebSocket, with `message` and `ack` frames.
     Ws,
-    /// REST over kept-alive connections: send; receive (long poll) and acknowledge.
+    /// REST over keep-alive connections, with long polling.
     Rest,
 }
 
-/// What is sent.
+/// The transport, mailboxes, message size and duration of a load run.
 #[derive(Clone, Copy, Debug)]
 pub struct TrafficConfig {
-    /// By which way.
+    /// The transport that clients use to reach the relay.
     pub transport: ClientTransport,
-    /// Mailboxes that messages go to, in turn.
+    /// The number of recipient mailboxes, used round-robin.
     pub mailboxes: u32,
-    /// Content of each, in bytes before Base64.
+    /// The message size in bytes, before Base64 encoding.
     pub content_bytes: usize,
-    /// Not measured.
+    /// The warm-up time, which is excluded from the results.
     pub warm_up: Duration,
-    /// Measured.
+    /// The duration of the measurement.
     pub duration: Duration,
 }

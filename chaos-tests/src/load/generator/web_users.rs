@@ -1,4 +1,4 @@
-//! Web users by the thousand, whom an issuer of ours speaks for: none has to sign in.
+//! Simulates thousands of web users with locally issued JWTs, so that none has to sign in.
 
 use std::io::Write as _;
 
@@ -14,10 +14,10 @@ use crate::{
     clock::unix_seconds, cluster::ClusterOptions, load::target::ClusterSpec, wire::RestClient,
 };
 
-/// For how long a token counts, in seconds: longer than any run.
+/// The lifetime of a token in seconds, which exceeds the length of any run.
 const TOKEN_TTL_SECONDS: u64 = 24 * 60 * 60;
 
-/// Who says who web users are.
+/// Issues JWTs for simulated web users.
 pub(crate) struct JwtIssuer {
     secret_file: NamedTempFile,
     key: hmac::Key,
@@ -33,7 +33,7 @@ impl JwtIssuer {
         Ok(Self { secret_file, key, expires_at: unix_seconds() + TOKEN_TTL_SECONDS })
     }
 
-    /// A cluster that believes it.
+    /// Returns the options for a cluster that trusts this issuer.
     pub(crate) fn cluster_options(&self, spec: &ClusterSpec) -> ClusterOptions {
         let path = self.secret_file.path();
         let issuers = format!("[{{issuer=\"load\",audience=\"load\",secret-file={path:?}}}]");
@@ -42,7 +42,7 @@ impl JwtIssuer {
         options
     }
 
-    /// The token of a user (RFC 7519).
+    /// Returns a signed JWT (RFC 7519) for a user.
     pub(crate) fn token(&self, user: u64) -> String {
         let claims =
             format!(r#"{{"iss":"load","aud":"load","sub":"{user}","exp":{}}}"#, self.expires_at);
@@ -53,7 +53,8 @@ impl JwtIssuer {
     }
 }
 
-/// Has an account give out a number, which is one change of its entity; until that is answered.
+/// Allocates a packet id, which is one update of the account's entity. Retries while the cluster is
+/// unavailable.
 pub(crate) async fn allocate_packet_id(rest: &mut RestClient, token: &str) -> Result<()> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     rest.set_api_key(token);
@@ -64,7 +65,7 @@ pub(crate) async fn allocate_packet_id(rest: &mut RestClient, token: &str) -> Re
             return Ok(());
         }
         let reply = response.parse()?;
-        // Leaders settle after a start.
+        // Requests can fail with 503 while leadership settles after startup.
         let is_transient = reply.status == StatusCode::SERVICE_UNAVAILABLE;
         ensure!(is_transient && Instant::now() < deadline, "{} {}", reply.status, reply.body);
         sleep(POLL_INTERVAL).await;
