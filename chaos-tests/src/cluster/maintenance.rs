@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The lifetime in days of a certificate that is due for renewal. It is under a third of 397 days,
 /// but above the last month, in which nodes log warnings.
 const RENEWAL_DUE_DAYS: &str = "60";
-/// How many seconds earlier a renewed certificate may expire than the original one. Lifetimes are
+/// Seconds by which a renewed certificate may expire before the original one, because lifetimes are
 /// counted in whole days.
 const EXPIRY_TOLERANCE_SECS: f64 = 2.0 * 86_400.0;
 /// The metric that reports when a node's peer certificate expires.

@@ -277,7 +277,7 @@ mod tests {
             |reason| Operation::Fault { fault: partition.clone(), targets: Vec::new(), reason };
         let mut builder = HistoryBuilder::default();
         builder.send_ok(A, 1, 1).push(Phase::Invoke, partition(None));
-        builder.push(phase, partition(Some("nft cannot be run".to_owned())));
+        builder.push(phase, partition(Some("cannot run `nft`".to_owned())));
         builder.send_ok(A, 1, 2).fault(kill(&[1])).wait(Duration::from_secs(3)).send_ok(A, 1, 3);
         builder.build()
     }
