@@ -1,4 +1,4 @@
-//! Many devices behind one connection.
+//! Tests for devices that are attached to one shared WebSocket connection.
 
 use heliograph_cluster_api::{Auth as _, RevokeScope};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use super::{
     support::{TestServer, ws::WsClient},
 };
 
-/// An uplink of `gateway` that carries these devices.
+/// Opens a WebSocket as the device `gateway` and attaches `devices` to it.
 async fn open_uplink(server: &TestServer, devices: &[&str]) -> WsClient {
     let mut ws = WsClient::open(server.address, &server.relay.device("gateway")).await;
     for device in devices {
@@ -36,7 +36,11 @@ async fn attached_devices_send_and_receive_over_one_connection() {
     carla.send(&message("anna", "m1")).await;
     let frame = uplink.next_json().await;
     assert_eq!((&frame["recipient_id"], &frame["sender_id"]), (&json!("anna"), &json!("carla")));
-    assert_eq!(server.relay.pending("anna"), 1, "the device behind may not have it yet");
+    assert_eq!(
+        server.relay.pending("anna"),
+        1,
+        "the message should stay pending until the attached device acknowledges it"
+    );
     uplink.send(&with_sender("anna", json!({"type": "ack", "message_ids": ["m1"]}))).await;
     server.relay.wait_until(|relay| relay.pending("anna") == 0).await;
 
@@ -45,11 +49,11 @@ async fn attached_devices_send_and_receive_over_one_connection() {
     assert_eq!((&accepted["type"], &accepted["device_id"]), (&json!("accepted"), &json!("ben")));
     assert_eq!(carla.next_json().await["type"], "accepted");
     assert_eq!(carla.next_json().await["sender_id"], "ben");
-    // For the gateway itself nobody needs to be named.
+    // A frame without `sender_id` is sent as the device that opened the connection.
     uplink.send(&message("carla", "m3")).await;
     assert!(uplink.next_json().await.get("device_id").is_none());
     assert_eq!(carla.next_json().await["sender_id"], "gateway");
-    // Calls, too.
+    // Call signaling frames also work for attached devices.
     uplink
         .send(&with_sender("ben", json!({"type": "video_signal", "recipient_id": "carla"})))
         .await;
@@ -95,12 +99,13 @@ async fn attach_with_invalid_key_is_rejected() {
         uplink.send(&frame).await;
         let error = uplink.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)));
-        // Where the client names none the key does.
+        // If the frame has no `device_id`, the error names the device that owns the API key.
         let key_owner =
             if code == "already_authenticated" { "gateway".into() } else { Value::Null };
         assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&key_owner));
     }
-    // Whoever fails to attach a device must not speak in its own name instead.
+    // After a failed attach, frames for that device must not be sent as the connection's own
+    // device.
     uplink.send(&with_sender("anna", message("gateway", "m1"))).await;
     assert_eq!(uplink.next_json().await["code"], "not_attached");
 }
@@ -122,7 +127,7 @@ async fn revoked_key_detaches_only_its_device() {
     assert_eq!(kinds, ["accepted", "message"]);
 }
 
-/// More waits for all than the line has room for: the rest comes once it does.
+/// Messages that do not fit in the connection's send queue are delivered once the queue drains.
 #[tokio::test]
 async fn full_send_queue_applies_backpressure_without_loss() {
     let server = TestServer::start();
@@ -134,7 +139,7 @@ async fn full_send_queue_applies_backpressure_without_loss() {
     };
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     let mut sent = 0;
-    // The village reads nothing until there is no room.
+    // The recipient's connection is not read until the server's send queue is full.
     while server.relay.sessions("anna")[0].deferred.lock().is_empty() {
         carla.send(&large(sent)).await;
         assert_eq!(carla.next_json().await["type"], "accepted");
@@ -145,7 +150,7 @@ async fn full_send_queue_applies_backpressure_without_loss() {
     }
 }
 
-/// What comes for one keeps the others waiting no longer than one message takes.
+/// A backlog for one attached device delays the other devices by at most one message.
 #[tokio::test]
 async fn attached_devices_are_served_round_robin() {
     let server = TestServer::start();
@@ -167,7 +172,7 @@ async fn attached_devices_are_served_round_robin() {
     while uplink.next_json().await["recipient_id"] != "ben" {
         preceding += 1;
     }
-    assert!(preceding < 145, "{preceding} came first");
+    assert!(preceding < 145, "{preceding} messages for anna arrived before the message for ben");
 }
 
 #[tokio::test]
@@ -180,7 +185,7 @@ async fn connection_accepts_at_most_1000_attached_devices() {
         .send(&json!({"type": "attach", "token": server.relay.device("one more").expose()}))
         .await;
     assert_eq!(uplink.next_json().await["code"], "too_many_attached_devices");
-    // One that is attached already is no further one.
+    // Attaching a device again does not count toward the limit.
     attach(&mut uplink, &server, "phone-7").await;
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     for name in names.iter().step_by(100) {

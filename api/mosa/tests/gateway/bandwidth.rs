@@ -1,4 +1,5 @@
-//! Bytes a second: who is over their rate waits, and loses nothing.
+//! Tests for bandwidth limits: a client that exceeds its byte rate is delayed but loses no
+//! messages.
 
 use std::time::Duration;
 
@@ -12,12 +13,12 @@ use crate::support::{
     ws::WsClient,
 };
 
-/// Bytes a second.
+/// Bandwidth limit in bytes per second.
 const RATE: u64 = 50_000;
-/// Base64 of 15,000 bytes.
+/// Length of 15,000 bytes of content in Base64.
 const CONTENT_CHARS: usize = 20_000;
 
-/// A gateway with rates from its first moment on.
+/// Starts a server on which the given bandwidth limits apply from startup.
 fn start_with_rates(device_rate: u64, link_rate: u64) -> TestServer {
     let server = TestServer::start();
     server.relay.update_client_policy(|policy| {
@@ -31,7 +32,7 @@ fn message(id: &str) -> Value {
     json!({"type": "message", "recipient_id": "bob", "message_id": id, "content": content})
 }
 
-/// 100 kB in all take a second longer than the 50 kB that may go at once.
+/// Asserts that the transfer was throttled. With a 50 kB burst at 50 kB/s, 100 kB take about 1 s.
 fn assert_throttled(start: Instant) {
     let elapsed = start.elapsed();
     assert!(
@@ -74,7 +75,7 @@ async fn device_rate_limits_delivery_across_connections() {
     let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json().as_array().unwrap().len(), 5);
     assert_throttled(start);
-    // Over another connection it is the same device.
+    // The device's rate limit is shared by all of its connections.
     let start = Instant::now();
     let mut socket = WsClient::open(server.address, &bob).await;
     for id in ["1", "2", "3", "4", "5"] {
@@ -137,5 +138,9 @@ async fn throttled_attached_device_does_not_block_others() {
         assert_eq!(response["type"], "accepted", "{response}");
         order.push(response["message_id"].as_str().unwrap().to_owned());
     }
-    assert_eq!(order, ["1", "4", "2", "3"], "each in its own order");
+    assert_eq!(
+        order,
+        ["1", "4", "2", "3"],
+        "each device's messages should stay in order without blocking the other device"
+    );
 }

@@ -1,4 +1,4 @@
-//! The typed client against the real server.
+//! Tests of the typed Rust client against a real server.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -118,7 +118,7 @@ async fn send_until_accepted_fails_over_and_retries() {
     let outgoing = OutgoingMessage::new(device("bob"), "x");
     let deadline = || Instant::now() + TEST_TIMEOUT;
     send_until_accepted(&clients, &outgoing, deadline()).await.unwrap();
-    // A lost answer: the second attempt finds the message accepted.
+    // Simulate a lost response: the retry finds that the message was already accepted.
     server.relay.fail_next([RelayError::Unavailable]);
     let retry = send_until_accepted(&clients[1..], &outgoing, deadline()).await.unwrap();
     assert!(retry.duplicate);
@@ -159,7 +159,7 @@ async fn websocket_clients_exchange_messages_and_ephemeral_frames() {
 
     bob.send(&OutgoingMessage::new(device("alice"), "x")).await.unwrap();
     assert!(matches!(with_timeout(alice_events.next()).await, Some(ClientEvent::Message(_))));
-    // Its stack answers the Ping; nothing else is needed.
+    // The client's WebSocket library replies to the Ping, which acknowledges the message.
     server.relay.wait_until(|relay| relay.pending("alice") == 0).await;
 
     let fields = Map::from_iter([("chunk".to_owned(), json!("AAAA"))]);
@@ -207,7 +207,8 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
         };
         acks.push(message.ack());
     }
-    // One letter's answer is not there when the node goes, and one message not acknowledged.
+    // When the node drains, one send is still in flight and the received messages are
+    // unacknowledged.
     let guard = server.relay.send_gate.clone().write_owned().await;
     let late = OutgoingMessage::new(device("alice"), "late");
     let sending = bob.send(&late);
@@ -230,8 +231,12 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
     acks.push(message.ack());
     bob.acknowledge(&acks).await.unwrap();
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
-    assert_eq!(server.relay.pending("alice"), 1, "the letter was accepted once");
-    // Where the next node is gone as well it goes back to where it began, by its key.
+    assert_eq!(
+        server.relay.pending("alice"),
+        1,
+        "the in-flight message should be accepted exactly once"
+    );
+    // If the resume URL is unreachable, the client reconnects to its original URL with its API key.
     server.inner().cancel_drain();
     let dead_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     server.relay.set_resume_url(&format!("ws://{dead_address}/ws"));
@@ -298,7 +303,7 @@ async fn rest_and_websocket_work_over_tls() {
     assert!(status.capabilities.websocket_url.starts_with("wss://"));
     let bob = client.with_key(server.relay.device("bob"));
     let (sender, mut events) = with_timeout(bob.connect(AckMode::Pong)).await.unwrap();
-    // Larger than a TLS record, both ways.
+    // The message is larger than one TLS record and travels in both directions.
     let outgoing = OutgoingMessage::new(device("bob"), vec![7; 60 * 1024]);
     sender.send(&outgoing).await.unwrap();
     let Some(ClientEvent::Message(message)) = with_timeout(events.next()).await else { panic!() };

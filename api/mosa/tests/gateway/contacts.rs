@@ -1,4 +1,4 @@
-//! From whom a device takes messages, and what senders learn of theirs.
+//! Tests for contact policies, block lists, message status queries and receipts.
 
 use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ async fn block_list_and_policy_control_allowed_senders() {
     let rejected = alice.execute(post("/api/v1/messages/send", &body)).await;
     assert_eq!((rejected.status, rejected.problem_code()), (403, "not_accepted".to_owned()));
     assert_eq!((bob.send("alice", "5").await, alice.send("bob", "6").await), (202, 202));
-    // A device may be called so.
+    // With a `state` field, the path segment `policy` is treated as a device id.
     let response = bob.put("policy", json!({"state": "approved"})).await;
     assert_eq!(response.json()["device_id"], "policy");
 }
@@ -144,7 +144,7 @@ async fn requested_receipt_arrives_after_acknowledgement() {
         (&reported["receipt_for"], &reported["status"]),
         (&json!("m\"1"), &json!("acknowledged"))
     );
-    // What somebody else writes there is a message.
+    // A client cannot forge a receipt: `"type": "receipt"` is delivered as an ordinary message.
     let body =
         json!({"recipient_id": "alice", "message_id": "m2", "content": "aGk=", "type": "receipt"});
     assert_eq!(bob.execute(post("/api/v1/messages/send", &body)).await.status, 202);

@@ -1,4 +1,4 @@
-//! Devices of one person get copies of each other's messages.
+//! Tests for linked devices, which receive copies of each other's messages.
 
 use heliograph_client::{
     Client, ClientConfig, ClientError, DeviceEncryptionKey, DeviceKey, LinkCode, OutgoingMessage,
@@ -12,7 +12,7 @@ use crate::support::{
     http::{get, post},
 };
 
-/// A device with its keys, registered.
+/// A registered device with its keys and client.
 struct TestDevice {
     id: DeviceId,
     key: DeviceKey,
@@ -54,10 +54,18 @@ async fn linked_device_receives_and_decrypts_message_copy() {
     let bob = TestDevice::register(&server, "bob").await;
     let code = phone.offer().await;
     assert!(phone.client.poll_link(&code).await.unwrap().is_none());
-    assert_eq!(phone.link(&code).await.unwrap_err(), "link_invalid", "it is its own");
+    assert_eq!(
+        phone.link(&code).await.unwrap_err(),
+        "link_invalid",
+        "a device should not be able to accept its own link code"
+    );
     let phone_key = tablet.link(&code).await.unwrap();
-    tablet.link(&code).await.expect("the answer was lost");
-    assert_eq!(bob.link(&code).await.unwrap_err(), "link_invalid", "it is used");
+    tablet.link(&code).await.expect("a retry after a lost response should succeed");
+    assert_eq!(
+        bob.link(&code).await.unwrap_err(),
+        "link_invalid",
+        "a used link code should be rejected"
+    );
     assert_eq!(phone_key.contact(), phone.encryption_key.contact());
     let tablet_key = phone.client.poll_link(&code).await.unwrap().unwrap();
     assert_eq!(tablet_key.contact(), tablet.encryption_key.contact());
@@ -108,7 +116,10 @@ async fn linking_requires_device_key_and_revoking_all_unlinks() {
 
     tablet.link(&phone.offer().await).await.unwrap();
     phone.client.revoke(RevokeScope::AllKeys).await.unwrap();
-    assert!(tablet.client.linked_devices().await.unwrap().is_empty(), "one side is none");
+    assert!(
+        tablet.client.linked_devices().await.unwrap().is_empty(),
+        "revoking all keys should remove the link on both devices"
+    );
 }
 
 async fn post_link(

@@ -1,4 +1,4 @@
-//! What operators ask about devices.
+//! Tests for the admin API that lists, bans and imports devices.
 
 use heliograph_cluster_api::ApiKey;
 use serde_json::json;
@@ -40,8 +40,12 @@ async fn device_list_hides_ids_unless_requested() {
     );
     let device = get("/admin/v1/devices/by-id/bob").send(server.admin_addr()).await.json();
     let stored = ["stored_messages", "files", "file_bytes"].map(|name| device[name].as_u64());
-    assert_eq!(stored, [Some(2), Some(1), Some(2)], "a file comes with a message");
-    // Devices ask in vain.
+    assert_eq!(
+        stored,
+        [Some(2), Some(1), Some(2)],
+        "each file should also count as one stored message"
+    );
+    // The admin API is not served on the client port.
     assert_eq!(get("/admin/v1/devices").send(server.address).await.status, 404);
     drop(alice);
 }
@@ -72,7 +76,7 @@ async fn banned_device_cannot_register_again() {
     assert_eq!(
         register().await.problem_code(),
         "device_taken",
-        "to know its public key is not enough"
+        "knowing the public key should not be enough to register the device again"
     );
 }
 
@@ -106,6 +110,10 @@ async fn imported_ids_are_reserved_for_their_keys() {
         post("/api/v1/auth/register", &body).send(server.address).await
     };
     assert_eq!(register("alice", 8).await.problem_code(), "device_taken");
-    assert_eq!(register("A1ice", 8).await.error_fields(), ["device_id"], "nobody passes for her");
+    assert_eq!(
+        register("A1ice", 8).await.error_fields(),
+        ["device_id"],
+        "an id that looks like an imported id should be rejected"
+    );
     assert_eq!(register("alice", 7).await.status, 200);
 }

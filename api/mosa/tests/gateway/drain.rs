@@ -1,4 +1,5 @@
-//! A server that goes away: who is told what, in which order, and how they come back.
+//! Tests for draining a server: the frames that clients receive, their order, and session
+//! resumption.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -19,7 +20,7 @@ fn message_frame(recipient: &str, id: &str) -> Value {
     json!({ "type": "message", "recipient_id": recipient, "content": "aGVsbG8=", "message_id": id })
 }
 
-/// Opens with an `auth` frame of these fields; answers what came.
+/// Connects, sends an `auth` frame with the given fields, and returns the client and the response.
 async fn connect_with_auth(server: &TestServer, mut auth: Value) -> (WsClient, Value) {
     let mut ws = WsClient::connect(server.address).await;
     auth["type"] = json!("auth");
@@ -28,7 +29,7 @@ async fn connect_with_auth(server: &TestServer, mut auth: Value) -> (WsClient, V
     (ws, response)
 }
 
-/// The hint, then the close code.
+/// Returns the `resume` frame and the close code that follows it.
 async fn read_resume_hint(ws: &mut WsClient) -> (Value, u16) {
     let hint = ws.next_json().await;
     (hint, ws.wait_for_close().await)
@@ -64,7 +65,7 @@ async fn drained_client_gets_single_use_resume_ticket() {
         (&json!("auth_error"), &json!("token_invalid"))
     );
     assert_eq!(again.wait_for_close().await, 3000);
-    // With its key beside it a ticket that is no good does no harm.
+    // An invalid ticket is ignored if the frame also has a valid API key.
     let both = json!({ "ticket": ticket, "token": bob.expose() });
     let (_ws, response) = connect_with_auth(&server, both).await;
     assert_eq!((&response["type"], &response["resumed"]), (&json!("auth_success"), &Value::Null));
@@ -83,7 +84,7 @@ async fn resumed_connection_waits_for_key_verification() {
     let (mut late, _) = connect_with_auth(&server, json!({ "ticket": second })).await;
     late.send(&message_frame("carol", "late")).await;
     drop(guard);
-    // The answer to what was sent early comes once the key is confirmed.
+    // Messages sent before the API key is verified get their response after verification.
     assert_eq!(ws.next_json().await["message_id"], "early");
     assert_eq!(late.next_json().await["message_id"], "late");
     let guard = server.relay.verify_gate.clone().write_owned().await;
@@ -116,7 +117,7 @@ async fn messages_listed_as_received_are_not_redelivered() {
     assert_eq!(server.relay.pending("bob"), 3);
     ws.send(&json!({ "type": "ack", "seqs": received })).await;
     server.relay.wait_until(|relay| relay.pending("bob") == 1).await;
-    // A stock client's stack has them: that is what its Pong would have said.
+    // Without explicit acks, listing a message as received acknowledges it, as a Pong would.
     let received = json!([{ "priority": "normal", "seq": 3 }]);
     let (_ws, _) =
         connect_with_auth(&server, json!({ "token": bob.expose(), "received": received })).await;
@@ -145,7 +146,7 @@ async fn in_flight_send_completes_before_drain_closes() {
                 match ws.next().await {
                     WsEvent::Json(frame) => seen.push(frame["type"].as_str().unwrap().to_owned()),
                     WsEvent::Close(code) => return (seen, code),
-                    WsEvent::Eof => panic!("no close frame"),
+                    WsEvent::Eof => panic!("the connection ended without a close frame"),
                     WsEvent::Ping(_) | WsEvent::Pong(_) => {}
                 }
             }
@@ -160,7 +161,11 @@ async fn in_flight_send_completes_before_drain_closes() {
         }
     );
     assert_eq!(outcome, (vec!["accepted".to_owned()], Some(1012)));
-    assert_eq!(server.relay.pending("bob"), 1, "it was not delivered any more");
+    assert_eq!(
+        server.relay.pending("bob"),
+        1,
+        "the message should not be delivered during the drain"
+    );
 }
 
 #[tokio::test]
@@ -174,7 +179,7 @@ async fn pong_during_drain_still_acknowledges() {
         .relay
         .wait_until(|relay| relay.sessions("bob").iter().any(|s| !s.delivered.lock().is_empty()))
         .await;
-    // Written, and its Pong not sent yet: that happens while `to` is read.
+    // The message is written, but the client sends its Pong only when `recipient` is read below.
     let ((), code) =
         tokio::join!(server.inner().close_connections(Duration::ZERO), recipient.wait_for_close());
     assert_eq!(code, 1012);
@@ -192,20 +197,27 @@ async fn draining_server_serves_requests_with_connection_close() {
     let polled = with_timeout(poll).await.unwrap();
     assert_eq!((polled.status, polled.json()), (200, json!([])));
     assert_eq!(polled.header("connection"), Some("close"));
-    // Who asks again at once does not spin: that poll waits for a moment, and gets what comes.
+    // A new long poll still waits briefly, so that a client that polls again at once does not spin.
     let poll = || get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
     let start = tokio::time::Instant::now();
     assert_eq!(with_timeout(poll()).await.json(), json!([]));
-    assert!(start.elapsed() >= Duration::from_secs(1), "answered after {:?}", start.elapsed());
+    assert!(
+        start.elapsed() >= Duration::from_secs(1),
+        "the long poll returned too early, after {:?}",
+        start.elapsed()
+    );
     let sent = post(SEND, &message_frame("bob", "m1")).bearer(&alice).send(server.address).await;
     assert_eq!((sent.status, sent.header("connection")), (202, Some("close")));
     assert_eq!(with_timeout(poll()).await.json()[0]["message_id"], "m1");
     let events =
         with_timeout(get("/api/v1/messages/stream").bearer(&bob).send_raw(server.address)).await;
-    assert!(events.contains(r#""m1""#), "a stream brings what waits before it ends");
+    assert!(
+        events.contains(r#""m1""#),
+        "the event stream should deliver pending messages before it ends"
+    );
     let status = get("/api/v1/gateway/status").send(server.address).await;
     assert_eq!(status.json()["status"], "draining");
-    // A WebSocket is still taken, and what it sends.
+    // A draining server still accepts new WebSocket connections and their messages.
     let mut ws = WsClient::open(server.address, &alice).await;
     ws.send(&message_frame("bob", "m2")).await;
     assert_eq!(ws.next_json().await["type"], "accepted");

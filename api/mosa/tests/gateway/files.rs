@@ -1,4 +1,4 @@
-//! Photos, videos, documents: from one phone to another.
+//! Tests for uploading and downloading files.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::ApiKey;
@@ -13,7 +13,7 @@ use super::support::{
 const SEND: &str = "/api/v1/files/send";
 const CHUNK: &str = "/api/v1/files/chunk";
 
-/// So many bytes, of which no two pieces are alike.
+/// Returns `bytes` bytes of test data in which no two chunks are equal.
 fn content(bytes: usize) -> Vec<u8> {
     (0..bytes as u32).flat_map(|number| number.to_le_bytes()).take(bytes).collect()
 }
@@ -43,9 +43,11 @@ async fn receive_messages(server: &TestServer, key: &ApiKey) -> Vec<Value> {
     response.json().as_array().unwrap().clone()
 }
 
-/// Fetches a file as a client does that knows nothing but its address.
+/// Downloads a file by URL like a generic HTTP client, without the MOSA timestamp header.
 async fn download(server: &TestServer, key: &ApiKey, url: &str, range: &str) -> Response {
-    let path = url.strip_prefix("http://gateway.test").expect("the address that the client used");
+    let path = url
+        .strip_prefix("http://gateway.test")
+        .expect("the file URL should use the host from the request");
     let request = request("GET", path).header("x-mosa-timestamp", "").header("accept", "image/*");
     request.header("range", range).bearer(key).send(server.address).await
 }
@@ -87,7 +89,7 @@ async fn file_is_downloadable_only_by_sender_and_recipient() {
     let head = request("HEAD", path).bearer(&bob).send_raw(server.address).await;
     assert!(head.starts_with("HTTP/1.1 200") && head.ends_with("\r\n\r\n"), "{head}");
     assert!(head.contains("content-length: 3145728\r\n"), "{head}");
-    // Who was cut off goes on.
+    // An interrupted download can be resumed with a range request.
     let resumed = download(&server, &alice, url, "bytes=1500000-").await;
     assert_eq!((resumed.status, resumed.body == data[1_500_000..]), (206, true));
     assert_eq!(resumed.header("content-range"), Some("bytes 1500000-3145727/3145728"));
@@ -125,7 +127,11 @@ async fn reordered_duplicate_and_concurrent_chunks_assemble_file() {
     assert!(receive_messages(&server, &bob).await.is_empty());
     let complete = send(1, None).await.json();
     assert_eq!((&complete["complete"], &complete["received_chunks"]), (&json!(true), &json!(4)));
-    assert_eq!(send(3, None).await.status, 200, "who repeats it now is told that all is well");
+    assert_eq!(
+        send(3, None).await.status,
+        200,
+        "repeating a chunk of a complete upload should succeed"
+    );
 
     let messages = receive_messages(&server, &bob).await;
     assert_eq!(messages.len(), 1);
@@ -212,7 +218,11 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
         "acknowledged"
     );
     let url = notification[0]["url"].as_str().unwrap();
-    assert_eq!(download(&server, &bob, url, "").await.body, b"the sea", "what they have they keep");
+    assert_eq!(
+        download(&server, &bob, url, "").await.body,
+        b"the sea",
+        "an acknowledged file should stay downloadable after a cancel request"
+    );
     let receipts =
         get("/api/v1/messages/receive/alice").bearer(&alice).send(server.address).await.json();
     assert_eq!(
@@ -220,7 +230,7 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
         (&json!("receipt"), &json!("m"))
     );
 
-    // One that bob has not heard of, and one that is not whole.
+    // Cancel one file that bob has not received yet and one incomplete upload.
     photo["message_id"] = "n".into();
     post(SEND, &photo).bearer(&alice).send(server.address).await;
     let mut part = chunk(0, 2, b"half a film");

@@ -1,5 +1,7 @@
-//! How many bytes an idle connection keeps allocated in the server: the same on every machine, so
-//! that growth is noticed. What the allocator and the system add, `idle.rs` measures.
+//! Checks the heap bytes that the server allocates per idle connection.
+//!
+//! The count is the same on every machine, so any growth is detected. `idle_rss.rs` also measures
+//! the overhead of the allocator and the operating system.
 
 use std::{
     io::{Read, Write},
@@ -19,14 +21,16 @@ use crate::{
     support::{TestConfig, TestServer, test_config},
 };
 
-/// Enough that what grows by doubling does not show.
+/// Number of measured connections. It is large enough to average out collections that grow by
+/// doubling.
 const CONNECTIONS: usize = 512;
-/// Connections before the count begins.
+/// Number of connections opened before the measurement starts.
 const WARMUP_CONNECTIONS: usize = 16;
 const SERVER_NAME: &str = "gateway.test";
 
-/// Runs a server on a thread of its own, which does nothing else, opens connections from here, and
-/// answers what each of them keeps there.
+/// Returns the heap bytes that the server holds per idle connection.
+///
+/// The server runs on a dedicated thread, so the clients' allocations are not counted.
 fn heap_bytes_per_connection<S>(
     config: TestConfig,
     connect: impl Fn(SocketAddr, &ApiKey) -> S,
@@ -47,7 +51,7 @@ fn heap_bytes_per_connection<S>(
         let allocations = measure(|| {
             runtime.block_on(async {
                 stop_rx.await.unwrap();
-                // Whoever was woken before this task comes to rest.
+                // Let all tasks that are already runnable become idle.
                 for _ in 0..100 {
                     tokio::task::yield_now().await;
                 }
@@ -69,7 +73,7 @@ fn heap_bytes_per_connection<S>(
     bytes / i64::try_from(CONNECTIONS).unwrap()
 }
 
-/// A TLS client whose memory is on this side's thread.
+/// Opens a blocking TLS connection, whose memory is allocated on the calling thread.
 fn connect_tls(
     address: SocketAddr,
     config: &Arc<ClientConfig>,
@@ -89,8 +93,11 @@ fn idle_plain_connection_stays_within_heap_budget() {
     let bytes = heap_bytes_per_connection(test_config(), |address, key| {
         upgrade(TcpStream::connect(address).unwrap(), key)
     });
-    println!("{bytes} bytes an idle plain connection");
-    assert!((500..=MAX_PLAIN_BYTES).contains(&bytes), "{bytes} bytes");
+    println!("{bytes} bytes per idle plaintext connection");
+    assert!(
+        (500..=MAX_PLAIN_BYTES).contains(&bytes),
+        "heap usage of {bytes} bytes per connection is outside the expected range"
+    );
 }
 
 #[test]
@@ -113,12 +120,16 @@ fn idle_tls_connection_stays_within_heap_budget() {
     let bytes = heap_bytes_per_connection(config, |address, key| {
         upgrade(connect_tls(address, &client), key)
     });
-    println!("{bytes} bytes an idle TLS connection");
-    assert!((4_000..=MAX_TLS_BYTES).contains(&bytes), "{bytes} bytes");
+    println!("{bytes} bytes per idle TLS connection");
+    assert!(
+        (4_000..=MAX_TLS_BYTES).contains(&bytes),
+        "heap usage of {bytes} bytes per connection is outside the expected range"
+    );
 }
 
-/// What an idle connection may take in all (docs/benchmarks.md), 4 and 12 kB, less 700 bytes for the
-/// cluster's part of it, which a relay in memory has not.
+/// Heap budget of an idle plaintext connection. `docs/benchmarks.md` allows 4 kB, of which 700
+/// bytes are for cluster state that the in-memory relay does not have.
 const MAX_PLAIN_BYTES: i64 = 3_300;
-/// Of these, 4,096 are rustls' buffer for what comes next.
+/// Heap budget of an idle TLS connection: 12 kB minus 700 bytes for cluster state. The rustls read
+/// buffer takes 4,096 bytes of the budget.
 const MAX_TLS_BYTES: i64 = 11_300;

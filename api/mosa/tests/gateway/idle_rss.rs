@@ -1,4 +1,6 @@
-//! What an idle connection costs. Run with `--release -- --ignored --nocapture idle` for figures.
+//! Measures resident memory per idle connection.
+//!
+//! Run with `--release -- --ignored --nocapture idle` to print the result.
 
 use std::{
     io::{Read, Write},
@@ -11,19 +13,21 @@ use serde_json::json;
 
 use crate::support::{TestServer, http::get};
 
-/// More than noise of the allocator, fewer than the usual limit of 4,096 open files allows.
+/// Number of measured connections: enough to outweigh allocator noise, but within the common limit
+/// of 4,096 file descriptors.
 const CONNECTIONS: usize = 1_900;
-/// An idle plain connection with its subscription in the test's relay, in a debug build.
+/// Memory budget of an idle plaintext connection and its in-memory relay subscription, in a debug
+/// build.
 const MAX_BYTES_PER_CONNECTION: usize = 4 * 1024;
 
-/// Resident memory of this process.
+/// Returns the resident memory of this process in bytes.
 fn resident_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
 }
 
-/// Opens a connection over `stream` and authenticates it; the client owns no heap memory of its own.
+/// Upgrades `stream` to a WebSocket and authenticates. The client keeps no heap memory afterward.
 pub(super) fn upgrade_and_authenticate(stream: &mut (impl Read + Write), key: &ApiKey) {
     let upgrade = get("/ws")
         .header("connection", "Upgrade")
@@ -49,7 +53,7 @@ fn connect(address: SocketAddr, key: &ApiKey) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "measures resident memory: nothing else may run in the process"]
+#[ignore = "measures resident memory, so it must run alone in the process"]
 async fn idle_connection_stays_within_rss_budget() {
     let server = TestServer::start();
     let key = server.relay.device("bob");
@@ -62,8 +66,11 @@ async fn idle_connection_stays_within_rss_budget() {
     })
     .await
     .unwrap();
-    println!("{per_connection} bytes an idle connection");
-    assert!(per_connection <= MAX_BYTES_PER_CONNECTION, "{per_connection} bytes");
+    println!("{per_connection} bytes per idle connection");
+    assert!(
+        per_connection <= MAX_BYTES_PER_CONNECTION,
+        "{per_connection} bytes per connection exceed the budget"
+    );
     drop(streams);
     server.stop().await;
 }

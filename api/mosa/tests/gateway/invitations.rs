@@ -1,4 +1,4 @@
-//! Who gets in where an operator decides it.
+//! Tests for registration by invitation.
 
 use heliograph_cluster_api::RegistrationPolicy;
 use serde_json::{Value, json};
@@ -40,14 +40,18 @@ async fn only_invited_devices_can_register() {
     assert_eq!((&invitation["devices"], &invitation["registered"]), (&json!(2), &json!(0)));
     assert_eq!(invitation["gateway"], "https://relay.example.org");
 
-    // In the body, as a header, and as a part of the address that was typed in.
+    // The invitation token is accepted in the body, in a header, or as a URL prefix.
     let by_body = post(REGISTER, &registration("alice", Some(token))).send(server.address).await;
     assert_eq!(by_body.status, 200, "{by_body:?}");
     let by_header = post(REGISTER, &registration("bob", None)).header("x-mosa-invite", token);
     assert_eq!(by_header.send(server.address).await.status, 200);
     let invite_path = format!("/invited/{token}{REGISTER}");
     let third = post(&invite_path, &registration("carol", None)).send(server.address).await;
-    assert_eq!(third.problem_code(), "invitation_invalid", "two were invited");
+    assert_eq!(
+        third.problem_code(),
+        "invitation_invalid",
+        "the invitation should admit only two devices"
+    );
     let status = get(&format!("/invited/{token}/api/v1/gateway/status")).send(server.address).await;
     assert_eq!(status.json()["capabilities"]["registration"], "invite");
 
@@ -73,7 +77,7 @@ async fn taken_id_does_not_consume_invitation() {
     };
     assert_eq!(register("alice").await, "device_taken");
     assert_eq!(register("bob").await, "welcome");
-    // Who lost the answer comes again, and takes no second place.
+    // A retry after a lost response does not count against the invitation again.
     assert_eq!(register("bob").await, "welcome");
     assert_eq!(register("carol").await, "invitation_invalid");
 }

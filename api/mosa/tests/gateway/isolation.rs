@@ -1,4 +1,4 @@
-//! What one client takes, or breaks, is felt by no other.
+//! Tests that one client's memory use or panic does not affect other clients.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 const SEND: &str = "/api/v1/messages/send";
-/// Of a body that is allowed.
+/// Size of a large request body that is still within the limit.
 const LARGE_BODY_BYTES: usize = 250_000;
 
 fn start_with_min_memory() -> TestServer {
@@ -28,7 +28,7 @@ fn start_with_min_memory() -> TestServer {
     TestServer::start_with(config)
 }
 
-/// A request whose body lacks its last byte.
+/// Sends a request without the last byte of its body and returns the open connection.
 async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
     let head = request("POST", SEND)
         .bearer(key)
@@ -37,7 +37,7 @@ async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
     with_timeout(async {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         stream.write_all(&head.to_bytes()).await.unwrap();
-        // The server may have answered, and heard enough.
+        // The write may fail if the server has already rejected the request.
         let _ = stream.write_all(&vec![b' '; LARGE_BODY_BYTES - 1]).await;
         stream
     })
@@ -52,7 +52,7 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     for _ in 0..2 * MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
         streams.push(send_incomplete_body(&server, &alice).await);
     }
-    // Who came last found no more than its share.
+    // The last request is rejected because it exceeds its share of the remaining memory.
     let last = streams.last_mut().unwrap();
     let response = with_timeout(read_response(last)).await.unwrap();
     assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
@@ -76,13 +76,14 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
     let alice = server.relay.device("alice");
     let mut early = WsClient::open(server.address, &alice).await;
     let mut greedy = Vec::new();
-    // Each sends all but the end of the largest message; some are told to come again later.
+    // Each connection sends an unfinished large message until the server closes one with code 1013.
     let part = "x".repeat(120_000);
     let mut rejected = 0;
     while rejected == 0 {
         let mut socket = RawWsClient::open(server.address, &alice).await;
         socket.send_first_fragment(Opcode::Text, part.as_bytes()).await;
-        // The second Pong comes after all that came before the first, unless the close frame does.
+        // After the second Ping, the server has either processed the fragment or sent a close
+        // frame.
         for _ in 0..2 {
             if socket.try_send(Opcode::Ping, b"?").await
                 && let WsEvent::Close(code) = socket.next().await
@@ -93,7 +94,10 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
             }
         }
         greedy.push(socket);
-        assert!(greedy.len() * part.len() < 2 * MIN_MEMORY_BYTES, "nobody was refused");
+        assert!(
+            greedy.len() * part.len() < 2 * MIN_MEMORY_BYTES,
+            "a connection should be rejected before the memory limit is far exceeded"
+        );
     }
     early.send(&message("bob", "m")).await;
     assert_eq!(early.next_json().await["type"], "accepted");
@@ -111,7 +115,8 @@ async fn body_timeout_extends_with_received_bytes() {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let (first, rest) = bytes.split_at(bytes.len() - 100);
         stream.write_all(first).await.unwrap();
-        // Longer than the time-out, and far shorter than 8 KB take on the slowest line.
+        // The delay exceeds the base timeout but is far less than 8 KB take at the minimum transfer
+        // rate.
         tokio::time::sleep(Duration::from_millis(500)).await;
         stream.write_all(rest).await.unwrap();
         assert_eq!(read_response(&mut stream).await.unwrap().status, 202);

@@ -1,4 +1,4 @@
-//! What no client may do to others: floods, silence, half-open sockets, too many connections.
+//! Tests for per-connection limits: oversized requests, stalled clients and too many connections.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use super::support::{
 
 const SEND: &str = "/api/v1/messages/send";
 
-/// Every test ends with this: whatever one client did, others are served.
+/// Asserts that the server still serves other clients after one client misbehaved.
 async fn assert_still_serving(server: &TestServer) {
     assert_eq!(get("/api/v1/gateway/status").send(server.address).await.status, 200);
 }
@@ -31,7 +31,7 @@ async fn huge_content_length_is_rejected_without_reading_body() {
         .bearer(&alice)
         .header("content-type", "application/json")
         .header("content-length", "100000000");
-    // The head alone: an answer now proves that nothing of the body was waited for.
+    // Only the headers are sent, so a response proves that the server did not wait for the body.
     let response = head.send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
     assert_eq!(response.header("connection"), Some("close"));
@@ -83,11 +83,15 @@ async fn oversized_headers_are_rejected() {
     }
     let response = many_headers.send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
-    assert_eq!(response.header("access-control-allow-origin"), Some("*"), "for pages, too");
+    assert_eq!(
+        response.header("access-control-allow-origin"),
+        Some("*"),
+        "the error response should have a CORS header for browsers"
+    );
     let long = get("/api/v1/gateway/status").header("x-long", &"x".repeat(40_000));
     let response = long.send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
-    // Far beyond, the parser gives up before we see the request.
+    // Far above the limit, the HTTP parser rejects the request before any handler sees it.
     let mut flood = get("/api/v1/gateway/status");
     for index in 0..5_000 {
         flood = flood.header(&format!("x-{index}"), &"x".repeat(100));
@@ -127,7 +131,7 @@ async fn idle_connection_and_slow_headers_time_out() {
         assert_eq!((response.status, response.problem_code().as_str()), (408, "request_timeout"));
         let mut rest = Vec::new();
         slow.read_to_end(&mut rest).await.unwrap();
-        // Idle between requests is the same silence.
+        // The same timeout closes a connection that is idle between requests.
         let mut idle = TcpStream::connect(server.address).await.unwrap();
         idle.write_all(&get("/livez").to_bytes()).await.unwrap();
         assert_eq!(read_response(&mut idle).await.unwrap().status, 200);
@@ -174,7 +178,8 @@ async fn stalled_reader_is_disconnected() {
         for _ in 0..8 {
             stream.write_all(&request).await.unwrap();
         }
-        // 8 × 3 MB fit no socket buffer: only the time-out can end this connection.
+        // 8 responses of 3 MB overflow the socket buffers, so only the write timeout can end the
+        // connection.
         server
             .relay
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) > 0)
@@ -205,9 +210,13 @@ async fn connection_over_limit_gets_503() {
         let response = read_response(&mut excess).await.unwrap();
         assert_eq!((response.status, response.problem_code().as_str()), (503, "connection_limit"));
         assert!(response.header("retry-after").is_some());
-        assert_eq!(response.header("access-control-allow-origin"), Some("*"), "for pages, too");
+        assert_eq!(
+            response.header("access-control-allow-origin"),
+            Some("*"),
+            "the error response should have a CORS header for browsers"
+        );
         assert!(read_response(&mut excess).await.is_none());
-        // However many wait at the door: who asks how the node does is told.
+        // Health and metrics endpoints still respond while excess connections are waiting.
         for _ in 0..100 {
             streams.push(TcpStream::connect(server.address).await.unwrap());
         }
@@ -215,7 +224,7 @@ async fn connection_over_limit_gets_503() {
             assert_eq!(get(path).send(server.address).await.status, 200, "{path}");
         }
         drop(streams);
-        // A place is free as soon as the server has seen one close.
+        // A connection slot is free as soon as the server notices that a connection closed.
         while get("/api/v1/gateway/status").send(server.address).await.status != 200 {
             tokio::task::yield_now().await;
         }
@@ -236,7 +245,7 @@ async fn client_disconnect_cancels_long_poll() {
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) == 1)
             .await;
         drop(stream);
-        // The accept task alone is left: the poll did not wait for its 60 s.
+        // Only the accept task should remain, which shows that the poll did not wait for 60 s.
         while server.inner().task_count() > 1 {
             tokio::task::yield_now().await;
         }
@@ -264,7 +273,7 @@ async fn tls_reload_switches_certificate() {
     server.inner().reload_tls(&Security::Tls(second), &Security::Plaintext).unwrap();
     assert_eq!(tls_status(&server, second_root).await, Some(200));
     assert_eq!(tls_status(&server, first_root).await, None);
-    // Plain HTTP to the TLS port gets nothing, and disturbs nobody.
+    // Plaintext HTTP on the TLS port gets no response.
     with_timeout(async {
         let mut plain = TcpStream::connect(server.address).await.unwrap();
         plain.write_all(&get("/livez").to_bytes()).await.unwrap();
@@ -273,7 +282,7 @@ async fn tls_reload_switches_certificate() {
     .await;
 }
 
-/// The status of a request over TLS, if the certificate is trusted.
+/// Returns the status of an HTTPS request, or `None` if the server's certificate is not trusted.
 async fn tls_status(
     server: &TestServer,
     root: rustls::pki_types::CertificateDer<'static>,

@@ -1,6 +1,7 @@
-//! The gateway from outside: a real server over real sockets, with a relay in memory.
+//! Black-box tests of the MOSA frontend: a real server on real sockets, backed by an in-memory
+//! relay.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 mod attached;
 mod bandwidth;
@@ -30,7 +31,7 @@ mod socket_close;
 mod sse;
 mod support;
 
-/// Every code a client can meet is explained.
+/// The MOSA HTTP reference documents every error code that a client can receive.
 #[test]
 fn reference_documents_every_error_code() {
     let reference = include_str!("../../../../docs/reference/mosa-http.md");

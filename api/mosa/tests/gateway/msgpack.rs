@@ -1,4 +1,4 @@
-//! Frames as MessagePack, for thin uplinks.
+//! Tests for MessagePack WebSocket frames, which are meant for low-bandwidth links.
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use rmpv::Value;

@@ -1,4 +1,4 @@
-//! The OpenAPI document against the reference and against what is really answered.
+//! Checks the OpenAPI document against the reference documentation and against real responses.
 
 use serde_json::{Value, json};
 
@@ -7,14 +7,16 @@ use super::support::{
     http::{Response, get, post, request},
 };
 
-/// What in `value` is not as `schema` says, in words; of JSON Schema what the document uses.
+/// Describes each way in which `value` violates `schema`.
+///
+/// Supports only the subset of JSON Schema that the OpenAPI document uses.
 fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str) -> Vec<String> {
     if let Some(name) = schema["$ref"].as_str() {
         return schema_violations(spec, spec.pointer(&name[1..]).unwrap(), value, location);
     }
     if let Some(variants) = schema["oneOf"].as_array() {
         let violations = variants.iter().map(|kind| schema_violations(spec, kind, value, location));
-        // What is nearest is what was meant.
+        // Assume that the variant with the fewest violations is the intended one.
         return violations.min_by_key(Vec::len).unwrap();
     }
     let fits = match schema["type"].as_str().unwrap() {
@@ -31,18 +33,20 @@ fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str
         || violates_const
         || schema["enum"].as_array().is_some_and(|allowed| !allowed.contains(value))
     {
-        violations.push(format!("{location} is {value}"));
+        violations.push(format!("{location} has the invalid value {value}"));
     }
     for name in schema["required"].as_array().into_iter().flatten() {
         if value.get(name.as_str().unwrap()).is_none() {
-            violations.push(format!("{location} lacks {name}"));
+            violations.push(format!("{location} is missing the required field {name}"));
         }
     }
     for (name, value) in value.as_object().into_iter().flatten() {
         let location = format!("{location}/{name}");
         match (&schema["properties"][name], &schema["additionalProperties"]) {
             (Value::Null, Value::Bool(true)) => {}
-            (Value::Null, Value::Null) => violations.push(format!("{location} is not described")),
+            (Value::Null, Value::Null) => {
+                violations.push(format!("{location} is not in the schema"))
+            }
             (Value::Null, schema) | (schema, _) => {
                 violations.extend(schema_violations(spec, schema, value, &location));
             }
@@ -61,7 +65,7 @@ async fn responses_match_openapi_schemas() {
     assert_eq!(spec["openapi"], "3.1.0");
     let check = |method: &str, path: &str, response: &Response| {
         let responses = &spec["paths"][path][method]["responses"];
-        assert!(responses.is_object(), "{method} {path} is not described");
+        assert!(responses.is_object(), "{method} {path} is missing from the OpenAPI document");
         let (described, kind) = match responses.get(response.status.to_string()) {
             Some(described) => (described, "application/json"),
             None => (&spec["components"]["responses"]["Problem"], "application/problem+json"),

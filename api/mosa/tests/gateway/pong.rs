@@ -1,4 +1,5 @@
-//! A Pong is not final for the first messages of a connection.
+//! Tests that a Pong only retains the first messages of a connection, instead of acknowledging
+//! them.
 
 use std::time::Duration;
 

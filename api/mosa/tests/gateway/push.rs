@@ -1,4 +1,4 @@
-//! Devices that sleep are woken by the push service that they name.
+//! Tests for Web Push notifications, which wake offline devices.
 
 use heliograph_server::Subnet;
 use serde_json::{Value, json};
@@ -14,12 +14,12 @@ use super::support::{
     ws::WsClient,
 };
 
-/// A P-256 public key and a secret, as a browser gives them: those of RFC 8291, appendix A.
+/// A browser's P-256 public key. The key and `SECRET` are from RFC 8291, appendix A.
 const KEY: &str =
     "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
 const SECRET: &str = "BTBZMqHH6r4Tts7J_aSIgg";
 
-/// A push service in a network that the operator allows.
+/// A fake push service on loopback, which the test server is configured to allow.
 struct FakePushService(TcpListener);
 
 impl FakePushService {
@@ -33,7 +33,7 @@ impl FakePushService {
         format!("http://{}/wake/me", self.0.local_addr().unwrap())
     }
 
-    /// Takes the next call and answers it; answers its head and its body.
+    /// Responds to the next request with `status_line` and returns the request's head and body.
     async fn serve_one(&self, status_line: &str) -> (String, Vec<u8>) {
         with_timeout(async {
             let (mut stream, _) = self.0.accept().await.unwrap();
@@ -83,30 +83,34 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     let stored = send_as(&server, "bob", get("/api/v1/push")).await.json();
     assert_eq!(stored["endpoint"], service.endpoint());
     send(&server, "m1").await;
-    // Busy at first: it is called again.
+    // The server retries after the push service responds with 429.
     service.serve_one("429 Too Many Requests").await;
     let (head, body) = service.serve_one("201 Created").await;
     assert!(head.starts_with("post /wake/me http/1.1\r\n"), "{head}");
     for expected in ["ttl: 86400", "urgency: high", "content-encoding: aes128gcm", "k="] {
         assert!(head.contains(expected), "{head}");
     }
-    assert!(head.contains(&format!("k={}", key.to_lowercase())), "who subscribed with this key");
-    // Salt, size of records, key, and one sealed byte with its end and its tag: nobody learns more.
+    assert!(
+        head.contains(&format!("k={}", key.to_lowercase())),
+        "the request should carry the push key that the device subscribed with"
+    );
+    // The body has only the salt, record size, key, 1 encrypted byte, delimiter and tag, so it
+    // leaks nothing.
     assert_eq!(body.len(), 16 + 4 + 1 + 65 + 1 + 1 + 16);
     let mut header_lines = head.lines().filter(|line| !line.starts_with("authorization: "));
     assert!(header_lines.all(|line| !line.contains("alice") && !line.contains("bob")), "{head}");
-    // It wants to be called there no more.
+    // A 410 response from the push service removes the subscription.
     send(&server, "m2").await;
     service.serve_one("410 Gone").await;
     server.relay.wait_until(|relay| !relay.is_push_enabled("bob")).await;
-    // Another one, until it says otherwise.
+    // A new subscription stays active until the device deletes it.
     assert_eq!(put_subscription(&server, &subscription).await.status, 200);
     assert!(server.relay.is_push_enabled("bob"));
     assert_eq!(send_as(&server, "bob", request("DELETE", "/api/v1/push")).await.status, 200);
     assert!(!server.relay.is_push_enabled("bob"));
 }
 
-/// A thief may have left the address.
+/// Revoking all API keys removes the push endpoint, because an attacker may have set it.
 #[tokio::test]
 async fn revoking_all_keys_disables_push() {
     let (service, server) = FakePushService::start().await;
@@ -139,11 +143,11 @@ async fn connected_device_gets_no_push() {
     let quiet_period = std::time::Duration::from_millis(100);
     assert!(
         tokio::time::timeout(quiet_period, service.0.accept()).await.is_err(),
-        "one call for one message"
+        "only the message sent while offline should cause a push"
     );
 }
 
-/// Whoever registers must not have nodes call what only they reach.
+/// A device must not be able to make nodes send requests to internal addresses (SSRF).
 #[tokio::test]
 async fn private_endpoint_or_invalid_keys_are_rejected() {
     let server = TestServer::start();

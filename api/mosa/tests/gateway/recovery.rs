@@ -1,4 +1,4 @@
-//! A new phone takes an id over by a recovery code, and nobody else does.
+//! Tests for moving a device id to a new key with a recovery code.
 
 use heliograph_client::{
     ApiKey, Client, ClientConfig, ClientError, DeviceKey, OutgoingMessage, ReceiveOptions,
@@ -23,7 +23,7 @@ fn generate_code() -> RecoveryCode {
     RecoveryCode::generate(&Env::system())
 }
 
-/// The code of the refusal.
+/// Returns the error code of a rejected request.
 fn error_code<T: std::fmt::Debug>(result: Result<T, ClientError>) -> String {
     match result {
         Err(ClientError::Rejected(rejection)) => rejection.code,
@@ -31,7 +31,7 @@ fn error_code<T: std::fmt::Debug>(result: Result<T, ClientError>) -> String {
     }
 }
 
-/// Alice with her phone's key and an API key, and a code on paper.
+/// Registers alice, sets a recovery code, and returns her id, device key, API key and code.
 async fn register_alice(server: &TestServer) -> (DeviceId, DeviceKey, ApiKey, RecoveryCode) {
     let (alice, key, owner_code) =
         (DeviceId::new(ALICE).unwrap(), DeviceKey::generate(), generate_code());
@@ -117,7 +117,7 @@ async fn release_or_ban_invalidates_recovery_code() {
         if path == "release" {
             let Err(ClientError::Rejected(rejection)) = gateway.register(&alice, &reset).await
             else {
-                panic!("it is another key")
+                panic!("registering with a different key should be rejected")
             };
             let code = rejection
                 .detail
@@ -180,7 +180,11 @@ async fn recovery_code_is_checked_under_restricted_registration() {
         let server = TestServer::start();
         server.set_registration_policy(registration);
         let result = client(&server).recover(&alice, &DeviceKey::generate(), &owner_code).await;
-        assert_eq!(error_code(result), "recovery_invalid", "it is looked at");
+        assert_eq!(
+            error_code(result),
+            "recovery_invalid",
+            "the recovery code should be checked under every registration policy"
+        );
         let body =
             json!({ "device_id": ALICE, "public_key": "ab".repeat(32), "recovery_code": null });
         let without_code = post("/api/v1/auth/register", &body).send(server.address).await;

@@ -1,4 +1,4 @@
-//! Registration over the REST call of the MOSA front door, in each of its modes.
+//! Tests for MOSA device registration under each registration policy.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
@@ -25,7 +25,7 @@ fn unsigned(device: &str, key: &SigningKey) -> Value {
     json!({ "device_id": device, "public_key": STANDARD.encode(key.verifying_key().to_bytes()) })
 }
 
-/// The same with a signature over what the gateway asks for.
+/// Builds a registration body that is signed over a fresh challenge from the server.
 async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
     let path = format!("/api/v1/auth/challenge?device_id={device}");
     let issued = get(&path).send(server.address).await.json();
@@ -37,7 +37,7 @@ async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
     body
 }
 
-/// What a registration comes to: an API key, or the code of the problem.
+/// Registers a device and returns its API key or the error code.
 async fn register(server: &TestServer, body: &Value) -> Result<ApiKey, String> {
     let response = post(REGISTER, body).send(server.address).await;
     match response.status {
@@ -61,7 +61,11 @@ async fn signed_registration_requires_private_key() {
     let valid = signed(&server, "alice", &key(7)).await;
     let first = register(&server, &valid).await.unwrap();
     assert_eq!(receive_status(&server, "alice", &first).await, 200);
-    assert_eq!(register(&server, &valid).await, rejected("signature_invalid"), "it works once");
+    assert_eq!(
+        register(&server, &valid).await,
+        rejected("signature_invalid"),
+        "a challenge should be usable only once"
+    );
     let second = register(&server, &signed(&server, "alice", &key(7)).await).await.unwrap();
     assert_ne!(first, second);
 
@@ -77,7 +81,7 @@ async fn signed_registration_requires_private_key() {
     other_device["device_id"] = "alice".into();
     let mut fake_challenge = signed(&server, "alice", &key(7)).await;
     fake_challenge["challenge"] = "ab".repeat(32).into();
-    // Sixteen bytes in there is half a character.
+    // Byte offset 16 of the challenge falls inside a multibyte character.
     let mut split_char = signed(&server, "alice", &key(7)).await;
     split_char["challenge"] = format!("{}é{}", "a".repeat(15), "a".repeat(15)).into();
     for invalid in [forged, other_device, fake_challenge, split_char] {
@@ -85,7 +89,8 @@ async fn signed_registration_requires_private_key() {
     }
 }
 
-/// A registration that somebody hears is worth nothing at another gateway, nor at this one.
+/// The challenge text names the host, so an intercepted registration cannot be replayed on another
+/// server.
 #[tokio::test]
 async fn challenge_text_names_public_host() {
     let mut config = test_config();
@@ -111,7 +116,8 @@ async fn challenge_without_public_url_names_only_configured_host() {
     assert!(get_challenge("hostile.test").await[0].starts_with("heliograph-"));
     let [text, challenge] = get_challenge("gateway.test:8443").await;
     assert_eq!(text.lines().next(), Some("gateway.test"));
-    // Another gateway passes it on under the only name that its clients sign.
+    // A hostile server forwards the challenge, but its clients sign only with the hostile host
+    // name.
     let renamed = challenge.replace(&hex::encode("gateway"), &hex::encode("hostile"));
     for challenge in [challenge, renamed] {
         let signature = key(7).sign(format!("hostile.test\nalice\n{challenge}").as_bytes());
@@ -122,7 +128,11 @@ async fn challenge_without_public_url_names_only_configured_host() {
     }
     let valid = signed(&server, "alice", &key(7)).await;
     assert!(register(&server, &valid).await.is_ok());
-    assert_eq!(register(&server, &valid).await, rejected("signature_invalid"), "once");
+    assert_eq!(
+        register(&server, &valid).await,
+        rejected("signature_invalid"),
+        "a challenge should be usable only once"
+    );
 }
 
 #[tokio::test]
@@ -135,14 +145,16 @@ async fn first_api_key_use_binds_id_until_signed_registration() {
     assert_eq!(
         receive_status(&server, "alice", &first_key).await,
         401,
-        "somebody else may have got it"
+        "the unused API key should be revoked, because another client may hold it"
     );
     assert_eq!(register(&server, &alice).await, rejected("device_taken"));
-    // Public keys are public: the one who used it first may be somebody else.
+    // Anyone can know a public key, so a signed registration revokes the API keys from unsigned
+    // ones.
     assert!(register(&server, &signed(&server, "alice", &key(7)).await).await.is_ok());
     assert_eq!(receive_status(&server, "alice", &second_key).await, 401);
 
-    // A signature over a text that nobody published counts as none, and as one where the operator knows the text.
+    // A signature over a custom text counts as unsigned, unless the operator has configured that
+    // text.
     let custom_signed = |device: &str| {
         let mut body = unsigned(device, &key(9));
         let text = format!("MOSA {device} {}", body["public_key"].as_str().unwrap());
@@ -182,9 +194,13 @@ async fn operator_releases_taken_id_to_new_key() {
         post("/admin/v1/devices/release", &body).send(admin_addr).await.status
     };
     assert_eq!(release("0000-0000", "alice").await, 404);
-    assert_eq!(release(&code, "bob").await, 409, "whoever asked for it said another name");
+    assert_eq!(
+        release(&code, "bob").await,
+        409,
+        "a release code should not work for a different device id"
+    );
     assert_eq!(release(&format!(" {} ", code.replace('-', " ")), "alice").await, 200);
-    assert_eq!(release(&code, "alice").await, 404, "once");
+    assert_eq!(release(&code, "alice").await, 404, "a release code should be usable only once");
     assert_eq!(receive_status(&server, "alice", &old).await, 401);
     let new = register(&server, &reset).await.unwrap();
     assert_eq!(receive_status(&server, "alice", &new).await, 200);
@@ -195,7 +211,7 @@ async fn registration_validates_each_field() {
     let server = TestServer::start();
     let valid = unsigned("alice", &key(7));
     assert!(register(&server, &valid).await.is_ok());
-    // Not a point of the curve: an unsigned registration takes it, as it takes any 32 bytes.
+    // An unsigned registration accepts any 32 bytes as a key, even if they are not a curve point.
     let no_point = json!({"device_id": "bob", "public_key": "02".to_owned() + &"00".repeat(31)});
     assert!(register(&server, &no_point).await.is_ok());
     let weak = "01".to_owned() + &"00".repeat(31);
@@ -250,7 +266,8 @@ async fn confusable_or_invisible_ids_are_rejected() {
     for real in ["alice", "Маша", "Ivan"] {
         assert!(register(&server, &unsigned(real, &key(1))).await.is_ok());
     }
-    // A Cyrillic а; a wide one; Greek; a capital and a digit.
+    // The ids imitate existing ones with Cyrillic, full-width, Greek and capital letters, and
+    // digits.
     for confusable in [
         "\u{430}lice",
         "\u{ff41}lice",
@@ -281,7 +298,7 @@ async fn confusable_or_invisible_ids_are_rejected() {
             "{invisible:?}"
         );
     }
-    // What looks like nobody is anybody's, in any script, and so is what was there before.
+    // Ids in any script are accepted if they already exist or do not resemble an existing id.
     for other in ["роса", "Алиса-iPhone", "Zoë", "Маша", "愛"] {
         assert!(register(&server, &unsigned(other, &key(1))).await.is_ok(), "{other}");
     }
@@ -312,7 +329,11 @@ async fn x25519_key_registers_by_decrypting_challenge() {
         Client::new(&format!("http://{}", server.address), &ClientConfig::default()).unwrap();
     client.register_with_encryption_key(&key).await.unwrap();
     let again = client.register_with_encryption_key(&key).await.unwrap();
-    assert_eq!(receive_status(&server, "bob", &again).await, 200, "it comes as often as it likes");
+    assert_eq!(
+        receive_status(&server, "bob", &again).await,
+        200,
+        "the device should be able to register repeatedly"
+    );
 
     let public = key.contact().key;
     let path = format!("/api/v1/auth/challenge?device_id=bob&public_key={}", hex::encode(public));

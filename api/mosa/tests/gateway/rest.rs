@@ -1,4 +1,4 @@
-//! The REST calls of the MOSA front door, over a real socket.
+//! Tests for the MOSA REST API over real sockets.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -518,7 +518,9 @@ async fn in_flight_request_completes_during_shutdown() {
     server.shutdown.cancel();
     drop(guard);
     assert_eq!(with_timeout(sent).await.unwrap().status, 202);
-    tokio::time::timeout(Duration::from_secs(5), server.stop()).await.expect("stops soon");
+    tokio::time::timeout(Duration::from_secs(5), server.stop())
+        .await
+        .expect("the server should stop within 5 s");
 }
 
 #[tokio::test]

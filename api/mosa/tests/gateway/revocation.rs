@@ -61,7 +61,7 @@ async fn key_revoked_while_the_body_is_in_flight_is_rejected_on_every_route() {
         let (head, rest) = bytes.split_at(bytes.len() - body.to_string().len());
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         stream.write_all(head).await.unwrap();
-        // The server asks for the body only after it has accepted the key.
+        // The server sends `100 Continue` only after it has accepted the API key.
         assert_eq!(with_timeout(read_response(&mut stream)).await.unwrap().status, 100, "{route}");
         revoke(&server, &key).await;
         stream.write_all(rest).await.unwrap();
@@ -129,5 +129,8 @@ async fn download_stops_when_key_is_revoked() {
     let mut rest = Vec::new();
     // The server may end the connection with a reset.
     let _ = with_timeout(stream.read_to_end(&mut rest)).await;
-    assert!(rest.len() < CHUNKS * CHUNK_BYTES, "the whole file was sent");
+    assert!(
+        rest.len() < CHUNKS * CHUNK_BYTES,
+        "the download should stop before the whole file is sent"
+    );
 }

@@ -1,4 +1,4 @@
-//! What operators change while clients are there.
+//! Tests for changing settings at run time while clients are connected.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::support::{
 
 const REGISTER: &str = "/api/v1/auth/register";
 
-/// Registers a device that comes from this address, by a proxy.
+/// Registers a device through a proxy that reports `address` as the client address.
 async fn register(server: &TestServer, device: &str, address: &str) -> Response {
     let body = json!({ "device_id": device, "public_key": "ab".repeat(32) });
     post(REGISTER, &body).header("x-forwarded-for", address).send(server.address).await
@@ -51,7 +51,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
     );
     let rejected = send().await;
     assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "feature_disabled"));
-    // Of the many frames of a call one is answered, and the connection lives.
+    // Only one of the many audio frames gets an error response, and the connection stays open.
     for _ in 0..20 {
         socket.send(&json!({"type": "audio_stream", "recipient_id": "bob", "data": "x"})).await;
     }
@@ -62,7 +62,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
         (&json!("error"), &json!("feature_disabled"))
     );
     assert_eq!(responses[1]["type"], "accepted", "{responses:?}");
-    // What was accepted before reaches its recipient.
+    // A file that was accepted before files were disabled can still be downloaded.
     let received =
         get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await.json();
     let url = received[0]["url"].as_str().unwrap();
@@ -86,11 +86,18 @@ async fn registrations_are_limited_per_address() {
         (429, "too_many_registrations")
     );
     let wait: u32 = rejected.header("retry-after").unwrap().parse().unwrap();
-    assert!((170..=180).contains(&wait), "{wait}: twenty an hour");
+    assert!(
+        (170..=180).contains(&wait),
+        "20 registrations per hour should give a Retry-After of about 180 s, got {wait}"
+    );
     let expected = format!("\"registrations\";r=0;t={wait}");
     assert_eq!(rejected.header("ratelimit"), Some(expected.as_str()));
     assert_eq!(rejected.header("ratelimit-policy"), Some("\"registrations\";q=3;w=540"));
-    assert_eq!(register(&server, "a", "192.0.2.1").await.status, 200, "it is there already");
+    assert_eq!(
+        register(&server, "a", "192.0.2.1").await.status,
+        200,
+        "an existing device should be exempt from the registration limit"
+    );
     assert_eq!(register(&server, "d", "192.0.2.2").await.status, 200);
     server.relay.update_client_policy(|policy| policy.registrations_per_hour = 0);
     assert_eq!(register(&server, "e", "192.0.2.1").await.status, 200);
@@ -107,7 +114,7 @@ async fn registration_limit_applies_to_loopback() {
     assert_eq!(
         (register_status("a").await, register_status("b").await),
         (200, 429),
-        "nor has who a proxy does not name"
+        "the limit should also apply to loopback clients without a forwarded address"
     );
     server.relay.update_client_policy(|policy| policy.registrations_per_hour = 0);
     assert_eq!(register_status("b").await, 200);
@@ -140,7 +147,11 @@ async fn shared_network_gets_higher_limits() {
         assert_eq!(register(&server, &format!("pupil-{number}"), "203.0.113.7").await.status, 200);
     }
     assert_eq!(register(&server, "c", "192.0.2.1").await.status, 200);
-    assert_eq!(register(&server, "d", "192.0.2.1").await.status, 429, "it is another network");
+    assert_eq!(
+        register(&server, "d", "192.0.2.1").await.status,
+        429,
+        "an address outside the shared network should keep the normal limit"
+    );
 
     let alice = server.relay.device("alice");
     let poll = |address: &str, wait: u32| {
@@ -160,7 +171,7 @@ async fn shared_network_gets_higher_limits() {
             assert_eq!(poll(address, 0).await.status, status, "{address}");
         };
         tokio::select! {
-            _ = poll(address, 10) => panic!("nothing came, and nobody waited"),
+            _ = poll(address, 10) => panic!("the long poll should still be waiting"),
             () = checks => {}
         }
     }
@@ -190,16 +201,20 @@ async fn connection_limit_applies_to_forwarded_address() {
         let rejected = poll("192.0.2.1").await;
         assert_eq!((rejected.status, rejected.problem_code().as_str()), (503, "connection_limit"));
         let probe = get("/readyz").header("x-forwarded-for", "192.0.2.1");
-        assert_eq!(probe.send(server.address).await.status, 200, "a proxy asks how the node does");
+        assert_eq!(
+            probe.send(server.address).await.status,
+            200,
+            "health probes should be exempt from the connection limit"
+        );
         let status = get("/api/v1/gateway/status").header("x-forwarded-for", "192.0.2.2");
         assert_eq!(status.send(server.address).await.status, 200);
         server.relay.update_client_policy(|policy| policy.max_connections_per_address = 0);
         let status = get("/api/v1/gateway/status").header("x-forwarded-for", "192.0.2.1");
         assert_eq!(status.send(server.address).await.status, 200);
     };
-    // They end as soon as the others have seen enough.
+    // The long polls are canceled when the checks finish.
     tokio::select! {
-        _ = long_polls => panic!("nothing came, and nobody waited"),
+        _ = long_polls => panic!("the long poll should still be waiting"),
         () = checks => {}
     }
 }

@@ -1,4 +1,4 @@
-//! The WebSocket of the MOSA front door, with a client library that is not ours.
+//! Tests for the MOSA WebSocket protocol, using a third-party client library.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -54,7 +54,7 @@ async fn standard_client_acknowledges_with_automatic_pongs() {
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     ws.send(&message("bob", "m1")).await;
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
-    // Reading on is all that it takes: the client's stack answers the Pings.
+    // The client only has to keep reading, because its WebSocket library replies to Pings.
     let mut ids = Vec::new();
     while ids.len() < 2 {
         let frame = ws.next_json().await;
@@ -85,17 +85,19 @@ async fn only_matching_pong_acknowledges() {
     for id in ["m1", "m2", "m3"] {
         alice.send(&message("bob", id)).await;
         assert!(matches!(bob.next().await, WsEvent::Json(frame) if frame["message_id"] == id));
-        let WsEvent::Ping(nonce) = bob.next().await else { panic!("a Ping covers each batch") };
+        let WsEvent::Ping(nonce) = bob.next().await else {
+            panic!("a Ping should follow each batch of messages")
+        };
         nonces.push(nonce);
     }
     for unsolicited in [vec![], vec![0; 8], vec![1; 125], b"m1".to_vec()] {
         bob.send(Opcode::Pong, &unsolicited).await;
     }
-    // The answer proves that the Pongs were taken in before it.
+    // The error response proves that the server has processed the preceding Pongs.
     bob.send(Opcode::Text, b"{\"type\":\"nothing\"}").await;
     assert!(matches!(bob.next().await, WsEvent::Json(error) if error["code"] == "unknown_type"));
     assert_eq!(server.relay.pending("bob"), 3);
-    // The Pong to a later Ping covers the earlier ones (RFC 6455 section 5.5.3).
+    // A Pong for a later Ping also covers all earlier Pings (RFC 6455 section 5.5.3).
     bob.send(Opcode::Pong, &nonces[1]).await;
     server.relay.wait_until(|relay| relay.pending("bob") == 1).await;
     bob.send(Opcode::Pong, &nonces[0]).await;
@@ -103,7 +105,8 @@ async fn only_matching_pong_acknowledges() {
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
 }
 
-/// A client may answer the last Ping alone that it has read, and that covers no message where others came since.
+/// A client may reply only to its most recent Ping. That Pong must acknowledge earlier messages
+/// even if the Ping followed only ephemeral frames.
 #[tokio::test]
 async fn pong_to_any_later_ping_acknowledges() {
     let server = TestServer::start();
@@ -142,7 +145,9 @@ async fn explicit_mode_acknowledges_only_by_ack_frame() {
         sender.send(&message("bob", id)).await;
         match ws.next().await {
             WsEvent::Json(frame) => assert_eq!(frame["message_id"], id),
-            other => panic!("no Ping is due to an explicit client: {other:?}"),
+            other => {
+                panic!("expected a JSON frame and no Ping in explicit ack mode, got {other:?}")
+            }
         }
     }
     assert_eq!(server.relay.pending("bob"), 3);
@@ -167,7 +172,9 @@ async fn first_ack_frame_switches_to_explicit() {
     for _ in 0..2 {
         match ws.next().await {
             WsEvent::Json(frame) => kinds.push(frame["type"].as_str().unwrap().to_owned()),
-            other => panic!("no Ping is due: {other:?}"),
+            other => {
+                panic!("expected a JSON frame and no Ping in explicit ack mode, got {other:?}")
+            }
         }
     }
     kinds.sort();
@@ -242,7 +249,10 @@ async fn approved_sender_gets_one_unavailable_notice_per_second() {
         }
     }
     let seconds = start.elapsed().as_secs();
-    assert!(notices >= 1 && notices <= 1 + seconds, "{notices} in {seconds} s");
+    assert!(
+        notices >= 1 && notices <= 1 + seconds,
+        "expected at most one notice per second, got {notices} in {seconds} s"
+    );
 }
 
 #[tokio::test]
@@ -443,8 +453,8 @@ async fn first_supported_subprotocol_is_selected() {
     }
 }
 
-/// Frames that are valid WebSocket and nonsense otherwise: each gets an answer or closes its own
-/// connection, and nobody else notices.
+/// Valid WebSocket frames with random content get an error or close their own connection. Other
+/// connections are not affected.
 #[tokio::test]
 async fn random_frames_do_not_affect_other_connections() {
     let server = TestServer::start();

@@ -1,4 +1,4 @@
-//! How a WebSocket of the MOSA front door ends: by either side, for each of the reasons.
+//! Tests for closing a MOSA WebSocket from either side, with each close reason.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ async fn peer_that_ignores_pings_is_disconnected() {
     config.mosa.socket.websocket.max_ping_interval = Duration::from_millis(150);
     let server = TestServer::start_with(config);
     let ws = WsClient::open(server.address, &server.relay.device("bob")).await;
-    // Held open and never read: its Pings stay unanswered.
+    // The connection stays open but is never read, so the client sends no Pongs.
     server.relay.wait_until(|relay| !relay.sessions("bob").is_empty()).await;
     server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
     drop(ws);

@@ -1,4 +1,4 @@
-//! The live feed where no WebSocket gets through.
+//! Tests for the server-sent events stream, the fallback for networks that block WebSockets.
 
 use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::support::{
     ws::WsClient,
 };
 
-/// An open feed.
+/// A client of an open server-sent events stream.
 struct SseClient(BufReader<TcpStream>);
 
 impl SseClient {
@@ -29,18 +29,18 @@ impl SseClient {
         events
     }
 
-    /// `None` at its end.
+    /// Returns the next line, or `None` at the end of the stream.
     async fn next_line(&mut self) -> Option<String> {
         let mut line = String::new();
         let read = with_timeout(self.0.read_line(&mut line)).await.unwrap();
         (read > 0).then(|| line.trim_end().to_owned())
     }
 
-    /// The next event: its id, and what it says.
+    /// Returns the id and JSON data of the next event.
     async fn next_event(&mut self) -> (String, Value) {
         let mut id = String::new();
         loop {
-            let line = self.next_line().await.expect("the feed goes on");
+            let line = self.next_line().await.expect("the event stream should stay open");
             if let Some(value) = line.strip_prefix("id: ") {
                 id = value.to_owned();
             }
@@ -51,7 +51,7 @@ impl SseClient {
     }
 }
 
-/// Of an event's id, without the time.
+/// Returns the sequence numbers in an event id, without the leading timestamp.
 fn seqs(id: &str) -> &str {
     id.split_once('.').unwrap().1
 }
@@ -77,8 +77,12 @@ async fn stream_resumes_after_last_event_id() {
     drop(events);
     send(&server, &bob, "third", "low").await;
     let mut events = SseClient::open(&server, &bob, &id).await;
-    assert_eq!(events.next_event().await.1["message_id"], "third", "the others came before");
-    assert_eq!(server.relay.pending("bob"), 3, "nothing is acknowledged by that");
+    assert_eq!(
+        events.next_event().await.1["message_id"],
+        "third",
+        "the stream should resume after the last event id"
+    );
+    assert_eq!(server.relay.pending("bob"), 3, "resuming a stream should not acknowledge messages");
     server.shutdown.cancel();
     while events.next_line().await.is_some() {}
 }
@@ -105,7 +109,7 @@ async fn long_poll_and_stream_share_cursor_format() {
     let cursor = poll(&cursor, 0, &["2"]).await;
     let cursor = poll(&cursor, 0, &["3"]).await;
     let send_later = async {
-        // By then the other one waits.
+        // By the time this poll returns, the concurrent long poll is waiting.
         poll(&cursor, 0, &[]).await;
         send(&server, &bob, "4", "urgent").await;
     };

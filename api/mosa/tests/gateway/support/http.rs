@@ -1,4 +1,4 @@
-//! A raw HTTP client: sends exactly the bytes a test wants and reads what comes back.
+//! A minimal HTTP client that lets tests control every byte of a request.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use tokio::{
 
 use super::with_timeout;
 
-/// A response, read to the end.
+/// An HTTP response with its complete body.
 #[derive(Debug)]
 pub struct Response {
     pub status: u16,
@@ -25,11 +25,12 @@ impl Response {
     }
 
     pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body)
-            .unwrap_or_else(|_| panic!("not JSON: {}", String::from_utf8_lossy(&self.body)))
+        serde_json::from_slice(&self.body).unwrap_or_else(|_| {
+            panic!("response body is not JSON: {}", String::from_utf8_lossy(&self.body))
+        })
     }
 
-    /// The problem's code; checks that it is a whole problem document.
+    /// Asserts that the body is a complete problem document and returns its error code.
     pub fn problem_code(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
         let json = self.json();
@@ -40,7 +41,7 @@ impl Response {
         json["code"].as_str().unwrap().to_owned()
     }
 
-    /// The fields that the problem names.
+    /// Returns the names of the invalid fields listed in the problem document.
     pub fn error_fields(&self) -> Vec<String> {
         let json = self.json();
         let errors = json["errors"].as_array().cloned().unwrap_or_default();
@@ -48,7 +49,7 @@ impl Response {
     }
 }
 
-/// A request under construction.
+/// An HTTP request builder.
 pub struct Request {
     method: String,
     path: String,
@@ -64,7 +65,7 @@ pub fn post(path: &str, body: &Value) -> Request {
     request("POST", path).header("content-type", "application/json").body(body.to_string())
 }
 
-/// A request with a right timestamp.
+/// Creates a request with a current `x-mosa-timestamp` header.
 pub fn request(method: &str, path: &str) -> Request {
     Request { method: method.into(), path: path.into(), headers: vec![], body: None }
         .header("x-mosa-timestamp", &super::unix_seconds().to_string())
@@ -103,7 +104,8 @@ impl Request {
         bytes
     }
 
-    /// All that comes until the connection ends, whatever length its head names.
+    /// Sends the request and returns all text received until the connection closes, ignoring
+    /// `Content-Length`.
     pub async fn send_raw(self, address: SocketAddr) -> String {
         let (mut stream, mut text) = (TcpStream::connect(address).await.unwrap(), String::new());
         stream.write_all(&self.header("connection", "close").to_bytes()).await.unwrap();
@@ -115,13 +117,13 @@ impl Request {
         with_timeout(async {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(&self.to_bytes()).await.unwrap();
-            read_response(&mut stream).await.expect("an answer")
+            read_response(&mut stream).await.expect("the server should send a response")
         })
         .await
     }
 }
 
-/// Reads one response; `None` when the connection ends before.
+/// Reads one response. Returns `None` if the connection closes first.
 pub async fn read_response(stream: &mut TcpStream) -> Option<Response> {
     let mut buffer = Vec::new();
     loop {

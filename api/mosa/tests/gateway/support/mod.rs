@@ -1,5 +1,6 @@
-//! A relay in memory, a server over it, and raw clients. Shared by this crate's tests.
-#![allow(unreachable_pub, reason = "a test binary exports nothing")]
+//! Shared test helpers: a server backed by an in-memory relay, and low-level HTTP and WebSocket
+//! clients.
+#![allow(unreachable_pub, reason = "test binaries have no public API")]
 
 pub mod http;
 pub mod ws;
@@ -21,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use heliograph_testkit::InMemoryRelay;
 
-/// How long anything in a test may take.
+/// Maximum time that any step of a test may take.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A server over a fake relay.
+/// A MOSA server backed by an in-memory relay.
 pub struct TestServer {
     pub relay: Arc<InMemoryRelay>,
     pub address: SocketAddr,
@@ -32,19 +33,20 @@ pub struct TestServer {
     inner: Option<Server>,
 }
 
-/// What a server is made of.
+/// Listener and MOSA configuration of a test server.
 pub struct TestConfig {
     pub port: ListenerConfig,
     pub mosa: heliograph_mosa::MosaConfig,
 }
 
-/// Plain text on a free port.
+/// Returns a configuration that serves plaintext on a free loopback port.
 pub fn test_config() -> TestConfig {
     let port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     TestConfig { port, mosa: heliograph_mosa::MosaConfig::default() }
 }
 
-/// Lets everybody in where operators are answered: to keep others out is the business of another door.
+/// A frontend that allows all requests on the admin port. In production, the admin frontend
+/// authenticates them.
 struct NoAdminAuth;
 
 impl Frontend for NoAdminAuth {
@@ -57,7 +59,7 @@ impl Frontend for NoAdminAuth {
     }
 }
 
-/// A server over this relay.
+/// Starts a server backed by `relay`.
 pub fn open_server(
     config: TestConfig,
     relay: &Arc<InMemoryRelay>,
@@ -90,17 +92,18 @@ impl TestServer {
         Self::start_with_relay(Arc::default(), config)
     }
 
-    /// Lets those register alone.
+    /// Sets the policy that decides which devices may register.
     pub fn set_registration_policy(&self, registration: RegistrationPolicy) {
         self.relay.update_client_policy(|policy| policy.registration = registration);
     }
 
-    /// Another node of the same cluster.
+    /// Starts a second server on the same relay, which acts as another node of the cluster.
     pub fn start_peer(&self) -> Self {
         Self::start_with_relay(Arc::clone(&self.relay), test_config())
     }
 
-    /// All clients of tests come from one address.
+    /// Starts a server without the per-address connection limit, because all test clients share one
+    /// address.
     fn start_with_relay(relay: Arc<InMemoryRelay>, config: TestConfig) -> Self {
         relay.update_client_policy(|policy| policy.max_connections_per_address = 0);
         let shutdown = CancellationToken::new();
@@ -108,26 +111,28 @@ impl TestServer {
         Self { relay, address: inner.local_addr(), shutdown, inner: Some(inner) }
     }
 
-    /// Stops the server and waits until it has.
+    /// Shuts the server down and waits until it has stopped.
     pub async fn stop(mut self) {
         self.shutdown.cancel();
         let inner = self.inner.take().unwrap();
-        tokio::time::timeout(TEST_TIMEOUT, inner.stopped()).await.expect("the server stops");
+        tokio::time::timeout(TEST_TIMEOUT, inner.stopped())
+            .await
+            .expect("the server should stop before the test timeout");
     }
 
-    /// Has a device approve another one.
+    /// Marks `other` as an approved contact of `device`.
     pub async fn approve(&self, device: &str, other: &str) {
         let [device, other] = [device, other].map(|name| DeviceId::new(name).unwrap());
         let change = ContactChange::Set(other, Some(ContactState::Approved));
         self.relay.update_contacts(&device, change, None, Instant::now()).await.unwrap();
     }
 
-    /// Where operators are answered.
+    /// Returns the address of the admin listener.
     pub fn admin_addr(&self) -> SocketAddr {
         self.inner().address(Port::Admin).unwrap()
     }
 
-    /// The server itself.
+    /// Returns the underlying server.
     pub fn inner(&self) -> &Server {
         self.inner.as_ref().unwrap()
     }
@@ -139,13 +144,18 @@ impl Drop for TestServer {
     }
 }
 
-/// Runs `work` with a deadline.
+/// Awaits `future` and panics if it takes longer than `TEST_TIMEOUT`.
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, future).await.expect("in time")
+    tokio::time::timeout(TEST_TIMEOUT, future)
+        .await
+        .expect("the operation should finish before the test timeout")
 }
 
-/// Now, in Unix seconds.
-#[expect(clippy::disallowed_methods, reason = "the server judges by the machine's clock")]
+/// Returns the current Unix time in seconds.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the server checks request timestamps against the system clock"
+)]
 pub fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }

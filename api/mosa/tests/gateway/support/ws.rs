@@ -1,4 +1,4 @@
-//! A WebSocket client for tests, over tungstenite: an implementation that is not ours.
+//! WebSocket test clients: one built on the third-party tungstenite library, and a low-level one.
 
 use std::{collections::VecDeque, net::SocketAddr};
 
@@ -21,7 +21,7 @@ use super::with_timeout;
 
 pub struct WsClient(pub WebSocketStream<TcpStream>);
 
-/// What came.
+/// A frame or end-of-stream event received on a WebSocket.
 #[derive(Debug)]
 pub enum WsEvent {
     Json(Value),
@@ -41,7 +41,7 @@ impl WsClient {
         .await
     }
 
-    /// Connects and authenticates.
+    /// Opens a WebSocket and authenticates with `key`.
     pub async fn open(address: SocketAddr, key: &ApiKey) -> Self {
         let mut ws = Self::connect(address).await;
         ws.send(&json!({"type": "auth", "token": key.expose()})).await;
@@ -57,7 +57,7 @@ impl WsClient {
         with_timeout(self.0.send(message)).await.unwrap();
     }
 
-    /// The next thing that comes, Pings included.
+    /// Returns the next event, including Pings and Pongs.
     pub async fn next(&mut self) -> WsEvent {
         with_timeout(async {
             match self.0.next().await {
@@ -76,22 +76,22 @@ impl WsClient {
         .await
     }
 
-    /// The next JSON frame.
+    /// Returns the next JSON frame, skipping Pings and Pongs.
     pub async fn next_json(&mut self) -> Value {
         loop {
             match self.next().await {
                 WsEvent::Json(value) => return value,
                 WsEvent::Ping(_) | WsEvent::Pong(_) => {}
-                other => panic!("a frame was expected, {other:?} came"),
+                other => panic!("expected a JSON frame, got {other:?}"),
             }
         }
     }
 
-    /// The code the server closes with.
+    /// Waits for the server's close frame and returns its code.
     pub async fn wait_for_close(&mut self) -> u16 {
         loop {
             match self.next().await {
-                WsEvent::Close(code) => return code.expect("a code"),
+                WsEvent::Close(code) => return code.expect("the close frame should have a code"),
                 WsEvent::Eof => panic!("the connection ended without a close frame"),
                 _ => {}
             }
@@ -99,7 +99,7 @@ impl WsClient {
     }
 }
 
-/// A client that answers nothing by itself, over our own codec.
+/// A WebSocket client built on Heliograph's codec that never replies to Pings automatically.
 pub struct RawWsClient {
     stream: TcpStream,
     decoder: Decoder,
@@ -107,7 +107,7 @@ pub struct RawWsClient {
 }
 
 impl RawWsClient {
-    /// Connects and authenticates.
+    /// Opens a WebSocket and authenticates with `key`.
     pub async fn open(address: SocketAddr, key: &ApiKey) -> Self {
         let request = super::http::get("/ws")
             .header("connection", "Upgrade")
@@ -136,16 +136,16 @@ impl RawWsClient {
         assert!(self.try_send(opcode, payload).await);
     }
 
-    /// Sends the first part of a message, which goes on.
+    /// Sends the first fragment of a message, without the FIN bit.
     pub async fn send_first_fragment(&mut self, opcode: Opcode, payload: &[u8]) {
         let mut bytes = Vec::new();
         write_masked_frame(&mut bytes, opcode, payload, [1, 2, 3, 4]);
         bytes[0] &= 0x7f;
-        // The server may have heard enough.
+        // The write may fail if the server has already closed the connection.
         let _ = with_timeout(self.stream.write_all(&bytes)).await;
     }
 
-    /// Whether the socket still took it.
+    /// Sends a frame and returns `true` if the write succeeded.
     pub async fn try_send(&mut self, opcode: Opcode, payload: &[u8]) -> bool {
         let mut bytes = Vec::new();
         write_masked_frame(&mut bytes, opcode, payload, [1, 2, 3, 4]);
@@ -169,7 +169,9 @@ impl RawWsClient {
                         DecodeEvent::Ping(payload) => WsEvent::Ping(payload.to_vec()),
                         DecodeEvent::Pong(payload) => WsEvent::Pong(payload.to_vec()),
                         DecodeEvent::Close(code) => WsEvent::Close(code),
-                        DecodeEvent::Binary(_) => panic!("the gateway sends no binary frames"),
+                        DecodeEvent::Binary(_) => {
+                            panic!("the server should not send binary frames to a JSON client")
+                        }
                     });
                     Flow::Continue
                 })
