@@ -1,6 +1,8 @@
-//! How many allocations a message costs on its whole way through three nodes: sent, replicated,
-//! accepted, pushed, acknowledged. One thread, simulated time: the same work is counted on every
-//! machine. A regression guard, since times on shared machines mean nothing.
+//! Counts the allocations for one message on three nodes: send, replication, acceptance, push and
+//! acknowledgment.
+//!
+//! With one thread and simulated time, the count is the same on every machine. That makes it a
+//! better regression check than timing on shared machines.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,18 +15,19 @@ use crate::support::{
     device::{Connection, Device, WINDOW},
 };
 
-/// Messages in flight.
+/// Number of messages in flight per round.
 const IN_FLIGHT: usize = 128;
-/// Mailboxes, over all shards; each is read at another node than most of it is sent by.
+/// Number of mailboxes, spread over all shards. Most messages enter at a different node than the
+/// one their recipient uses.
 const MAILBOXES: usize = 16;
-/// Rounds of as many messages as are in flight: one before anything is counted, so that tables and
-/// buffers have their size, and those that are counted.
+/// Number of measured rounds. One unmeasured round runs first, so that tables and buffers reach
+/// their full size.
 const ROUNDS: usize = 8;
 
-/// The most allocations a message may cost, all three nodes, their simulated disks and network and
-/// the clients together. A change that lowers the figure lowers this, too.
+/// Allocation budget per message, including all three nodes, the simulated disks and network, and
+/// the clients. Lower it whenever a change reduces allocations.
 const MAX_ALLOCATIONS: f64 = 63.2;
-/// The most bytes a message of 256 may allocate on its way.
+/// Budget of allocated bytes per 256-byte message.
 const MAX_ALLOCATED_BYTES: f64 = 16_900.0;
 
 struct Traffic {
@@ -48,8 +51,8 @@ impl Traffic {
         Self { cluster, alice, recipients, connections, sent: 0 }
     }
 
-    /// Sends as many messages as are in flight, waits until each is accepted and delivered, and
-    /// acknowledges them.
+    /// Sends `IN_FLIGHT` messages, waits until they are accepted and delivered, and acknowledges
+    /// them.
     async fn run_round(&mut self) {
         let sends = (self.sent..self.sent + IN_FLIGHT).map(|number| {
             let relay = self.cluster.relay(number % NODES);
@@ -73,13 +76,13 @@ impl Traffic {
                 .collect();
             connection.session.acknowledge(&items);
         }
-        // What lingers before it is replicated.
+        // Wait out the delay for which acknowledgments are batched before replication.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 
     async fn wait_until_applied(&self) {
         let devices: Vec<_> = self.recipients.iter().map(|bob| Arc::new(bob.id.clone())).collect();
-        eventually("the nodes have applied the same", || {
+        eventually("all nodes have the same applied index", || {
             devices.iter().all(|device| {
                 let applied = self.cluster.applied_index(0, device);
                 (1..NODES).all(|node| self.cluster.applied_index(node, device) == applied)
@@ -117,7 +120,13 @@ fn sim_allocations_per_message_stay_within_budget() {
     let messages = (ROUNDS * IN_FLIGHT) as f64;
     let allocations = stats.count_total as f64 / messages;
     let bytes = stats.bytes_total as f64 / messages;
-    println!("{allocations:.2} allocations and {bytes:.0} bytes a message");
-    assert!(allocations <= MAX_ALLOCATIONS, "{allocations:.2} allocations a message");
-    assert!(bytes <= MAX_ALLOCATED_BYTES, "{bytes:.0} bytes allocated a message");
+    println!("{allocations:.2} allocations and {bytes:.0} bytes per message");
+    assert!(
+        allocations <= MAX_ALLOCATIONS,
+        "{allocations:.2} allocations per message exceed the budget"
+    );
+    assert!(
+        bytes <= MAX_ALLOCATED_BYTES,
+        "{bytes:.0} allocated bytes per message exceed the budget"
+    );
 }

@@ -1,4 +1,4 @@
-//! Messages that are too large for a row.
+//! Tests for large messages and files, whose content is stored as blobs.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// Longer than a replica takes to notice what it lacks or may remove.
+/// Delay that is longer than a replica needs to notice missing or unreferenced blob chunks.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 
-/// A message whose content tells it from others.
+/// Builds a message of `bytes` bytes whose content repeats its id.
 fn large_message(from: &Device, to: &Device, id: &str, bytes: usize) -> NewMessage {
     let content: Vec<u8> = id.bytes().cycle().take(bytes).collect();
     NewMessage { content: content.into(), ..from.message(to, id, Priority::Normal) }
@@ -43,7 +43,7 @@ fn sim_large_messages_arrive_intact_despite_leader_crash() {
         let (sender_node, recipient_node) = ((leader + 1) % NODES, (leader + 2) % NODES);
         let mut connection = bob.connect(&cluster, recipient_node, WINDOW).await;
         let sender = alice.connect(&cluster, sender_node, WINDOW).await;
-        // All are under way at once, in one order.
+        // All messages are in flight at once and must keep their order.
         let send = |id: &str, bytes| {
             let session = std::sync::Arc::clone(&sender.session);
             tokio::spawn(session.send(large_message(&alice, &bob, id, bytes), deadline()))
@@ -77,7 +77,7 @@ fn sim_blob_is_deleted_after_message_is_acked() {
         let message = || large_message(&alice, &bob, "m", 500_000);
         let accepted = cluster.relay(0).send(message(), deadline()).await.unwrap();
         assert_eq!((accepted.seq, accepted.duplicate), (1, false));
-        eventually("all replicas have it", || cluster.chunk_counts() == [1; NODES]).await;
+        eventually("all replicas have the blob", || cluster.chunk_counts() == [1; NODES]).await;
         for node in 0..NODES {
             let received = bob.receive(&cluster, node, Duration::ZERO).await;
             assert_eq!(
@@ -86,12 +86,13 @@ fn sim_blob_is_deleted_after_message_is_acked() {
             );
         }
         assert_eq!(bob.acknowledge(&cluster, 1, &["m"]).await, 1);
-        eventually("nothing is left", || cluster.chunk_counts() == [0; NODES]).await;
-        // What an upload left that nobody took goes when its time is over: at a start at the latest.
+        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
+        // Chunks of an abandoned upload are deleted after they expire, at the latest on the next
+        // startup.
         cluster.stop(2).await;
         cluster.add_orphan_chunk(2, &bob.id, 1);
         cluster.start_node(2).await;
-        eventually("that is gone", || cluster.chunk_counts()[2] == 0).await;
+        eventually("the orphaned chunk is deleted", || cluster.chunk_counts()[2] == 0).await;
         let accepted = cluster.relay(2).send(message(), deadline()).await.unwrap();
         assert!(accepted.duplicate);
         let other = NewMessage { content: Bytes::from(vec![7; 500_000]), ..message() };
@@ -115,8 +116,11 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
         assert_eq!(cluster.chunk_counts()[offline], 0);
         cluster.start_node(offline).await;
         cluster.wait_until_ready().await;
-        eventually("it has what it missed", || cluster.chunk_counts()[offline] == 1).await;
-        // Damage is noticed when it is read, and mended.
+        eventually("the restarted node has fetched the missing chunk", || {
+            cluster.chunk_counts()[offline] == 1
+        })
+        .await;
+        // Reading a corrupt chunk detects the corruption and triggers a repair.
         cluster.corrupt_chunks(offline);
         let received = bob.receive(&cluster, offline, Duration::ZERO).await;
         assert_eq!(received[0].content.len(), 90_000);
@@ -129,7 +133,7 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
     });
 }
 
-/// Reads a whole blob at a node, as doors do: piece by piece.
+/// Reads a whole blob through a node chunk by chunk, as the frontends do.
 async fn read_blob(cluster: &Cluster, node: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
     let mut content = Vec::new();
     loop {
@@ -149,7 +153,7 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
         let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
         let chunks = [vec![1; CHUNK_BYTES], vec![2; CHUNK_BYTES], vec![3; 1000]];
         let upload = cluster.node(0).blobs().start_upload(&album).unwrap();
-        // Each replica misses another piece.
+        // Each replica misses a different chunk.
         for (index, chunk) in (0..).zip(&chunks) {
             let (offline, node) = (index, (index + 1) % NODES);
             cluster.crash(offline);
@@ -180,9 +184,15 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
         let find = |rows: &mut Transaction<'_>| rows.get::<Blob>("picture");
         let blob = entities.read(&album, deadline(), find).await.unwrap().unwrap();
         for node in 0..NODES {
-            assert!(read_blob(&cluster, node, &album, &blob).await == chunks.concat(), "at {node}");
+            assert!(
+                read_blob(&cluster, node, &album, &blob).await == chunks.concat(),
+                "wrong blob content on node {node}"
+            );
         }
-        eventually("all are whole", || cluster.chunk_counts() == [chunks.len(); NODES]).await;
+        eventually("all replicas have all chunks", || {
+            cluster.chunk_counts() == [chunks.len(); NODES]
+        })
+        .await;
         let delete = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
             rows.delete("picture");
             Ok(())
@@ -191,7 +201,7 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
             .transact(&album, entities.new_idempotency_key(), deadline(), delete)
             .await
             .unwrap();
-        eventually("nothing is left", || cluster.chunk_counts() == [0; NODES]).await;
+        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
         let deleted = cluster.node(0).blobs().read(&album, &blob, 0..1, deadline()).await;
         assert_eq!(deleted, Err(BlobError::Gone));
     });
@@ -211,7 +221,7 @@ async fn wait_for_alarms_to_clear(cluster: &Cluster) {
     assert_eq!(health(cluster).await, ClusterHealth::Healthy);
 }
 
-/// Starts a cluster in which a large message and then a small one wait for Bob.
+/// Starts a cluster in which Bob's mailbox holds a large message followed by a small one.
 async fn start_with_pending_messages(seed: u64) -> (Cluster, Device) {
     let (cluster, alice, bob) = start_cluster(seed).await;
     cluster.relay(0).send(large_message(&alice, &bob, "large", 90_000), deadline()).await.unwrap();
@@ -230,7 +240,7 @@ async fn lose_every_copy(cluster: &Cluster) {
     eventually("every node reports the loss", || (0..NODES).all(is_raised)).await;
 }
 
-/// Returns whether each of Bob's waiting messages has lost its content.
+/// Returns, for each of Bob's pending messages, whether its content is lost.
 async fn contents_lost(cluster: &Cluster, bob: &Device) -> Vec<bool> {
     let messages = bob.receive(cluster, 1, Duration::ZERO).await;
     messages.iter().map(|message| message.is_content_lost()).collect()
@@ -243,9 +253,13 @@ fn sim_blobs_deleted_on_each_node_are_repaired_without_reads() {
         for index in 0..NODES {
             let deleted = tokio::time::Instant::now();
             cluster.delete_chunks(index);
-            eventually("an alarm", || has_alarm(&cluster, index, AlarmKind::BlobsMissing)).await;
+            eventually("the node raises the missing blobs alarm", || {
+                has_alarm(&cluster, index, AlarmKind::BlobsMissing)
+            })
+            .await;
             assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
-            eventually("the repair", || cluster.chunk_counts()[index] == 1).await;
+            eventually("the deleted chunk is repaired", || cluster.chunk_counts()[index] == 1)
+                .await;
             assert!(deleted.elapsed() < Duration::from_secs(6), "{:?}", deleted.elapsed());
             wait_for_alarms_to_clear(&cluster).await;
         }
@@ -266,7 +280,7 @@ fn sim_blob_with_unreachable_last_copy_is_not_reported_lost() {
             assert_eq!(
                 cluster.relay(index).status().not_ready_reason,
                 None,
-                "it serves other mailboxes"
+                "the node should stay ready to serve other mailboxes"
             );
         }
         let fetch = FetchOptions { limit: 10, wait: Duration::ZERO, after: None };
@@ -323,7 +337,8 @@ fn sim_accepted_blob_loss_clears_alarm_but_recipient_sees_loss() {
             admin.read_blob_chunk(BlobChunkRef { group: group.0, blob, chunk }, deadline()).await;
         assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
 
-        // The files may have been copied back to the node that is down.
+        // The loss cannot be accepted while a node is down, because the files may have been
+        // restored there.
         cluster.crash(2);
         tokio::time::sleep(REPAIR_DELAY).await;
         assert!(admin.accept_blob_loss(deadline()).await.is_err());
@@ -369,7 +384,7 @@ fn sim_blob_is_repaired_when_no_replica_has_all_chunks() {
             let others = disk.files().into_keys().filter(|key| key.2 as usize != index);
             others.for_each(|key| disk.remove(key));
         }
-        eventually("the repair", || cluster.chunk_counts() == [3; NODES]).await;
+        eventually("all replicas have all chunks", || cluster.chunk_counts() == [3; NODES]).await;
         lose_every_copy(&cluster).await;
         let lost = blobs.read(&album, &uploaded.blob, 0..1, deadline()).await;
         assert_eq!(lost, Err(BlobError::Lost));

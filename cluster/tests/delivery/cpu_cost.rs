@@ -1,5 +1,5 @@
-//! What a change of an entity costs the processor, beside a message: three nodes in one thread, over disks
-//! and a network of memory.
+//! Compares the CPU cost of an entity change with that of a message, on three nodes in one thread
+//! with in-memory disks and network.
 
 use std::{fs, time::Duration};
 
@@ -14,15 +14,15 @@ use crate::{
     },
 };
 
-/// How long this thread has run.
+/// Returns the CPU time used by the current thread.
 fn thread_cpu_time() -> Duration {
     let schedstat = fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(schedstat.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// `cargo test -p heliograph-cluster --test delivery -- --ignored --nocapture cpu_cost`
+/// Run with `cargo test -p heliograph-cluster --test delivery -- --ignored --nocapture cpu_cost`.
 #[test]
-#[ignore = "measures; asserts nothing that a load on the machine could not break"]
+#[ignore = "only prints measurements, which depend on the machine's load"]
 fn cpu_cost_of_entity_changes_and_messages() {
     const CONCURRENCY: usize = 1_000;
     const ROUNDS: usize = 10;
@@ -62,7 +62,7 @@ fn cpu_cost_of_entity_changes_and_messages() {
             let change_cpu = thread_cpu_time() - started;
             let per_operation = |total: Duration| total / u32::try_from(CONCURRENCY).unwrap();
             println!(
-                "a message {:?}, a change {:?}",
+                "{:?} per message, {:?} per entity change",
                 per_operation(message_cpu),
                 per_operation(change_cpu)
             );

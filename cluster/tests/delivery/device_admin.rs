@@ -1,4 +1,4 @@
-//! What operators see of devices, and how they get rid of one.
+//! Tests for listing and banning devices.
 
 use std::collections::BTreeSet;
 
@@ -87,7 +87,7 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             assert_eq!(register(node, RegistrationProof::Signature).await, Err(RelayError::Banned));
         }
         cluster.relay(0).set_banned(&mallory.id, false, deadline()).await.unwrap();
-        // Who knows its public key alone gets nothing that waits for it.
+        // Knowing the public key is not enough to regain access to the mailbox after a ban.
         assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
         register(1, RegistrationProof::Signature).await.unwrap();
     });

@@ -1,4 +1,4 @@
-//! Nodes that are short of disk space.
+//! Tests for nodes that are low on disk space.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -21,10 +21,10 @@ use crate::{
     },
 };
 
-/// Longer than three rounds of balancing leaders, and forty beats.
+/// Delay that is longer than 3 rounds of leader balancing and 40 heartbeats.
 const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 
-/// How much is free on a simulated disk.
+/// A fake disk whose free and total space tests can set.
 #[derive(Debug)]
 pub(crate) struct FakeDiskSpace {
     free_bytes: AtomicU64,
@@ -46,7 +46,7 @@ impl FakeDiskSpace {
         self.free_bytes.store(Self::MIN_FREE_BYTES - 1, Ordering::Relaxed);
     }
 
-    /// There is enough for messages, and not for blobs.
+    /// Leaves enough free space for messages but not for blobs.
     fn set_low(&self) {
         self.free_bytes.store(2 * Self::MIN_FREE_BYTES, Ordering::Relaxed);
     }
@@ -68,7 +68,7 @@ impl Host for FakeDiskSpace {
     }
 }
 
-/// The terms in which all nodes have all shards.
+/// Returns the current term of every shard on every node.
 fn terms(cluster: &Cluster) -> Vec<u64> {
     let shards = (0..NODES).flat_map(|index| cluster.node(index).shards().all());
     shards.map(|shard| shard.leadership().borrow().term).collect()
@@ -84,14 +84,18 @@ fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
         eventually("leaders are balanced", || led() > 0).await;
         cluster.disk_space[1].set_full();
         let started = tokio::time::Instant::now();
-        eventually("nothing is led", || led() == 0).await;
+        eventually("the node with the full disk leads no shards", || led() == 0).await;
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         let before = terms(&cluster);
         tokio::time::sleep(REBALANCE_WAIT).await;
-        assert_eq!((led(), terms(&cluster)), (0, before), "nothing is handed back");
+        assert_eq!(
+            (led(), terms(&cluster)),
+            (0, before),
+            "no leadership should move back to the node with the full disk"
+        );
         alice.send(&cluster, 1, &bob, "m").await.unwrap();
         cluster.disk_space[1].reset();
-        eventually("it leads again", || led() > 0).await;
+        eventually("the node leads a shard again", || led() > 0).await;
     });
 }
 
@@ -108,7 +112,11 @@ fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
         tokio::time::sleep(REBALANCE_WAIT).await;
         let before = terms(&cluster);
         tokio::time::sleep(REBALANCE_WAIT).await;
-        assert_eq!(terms(&cluster), before, "leaderships go round");
+        assert_eq!(
+            terms(&cluster),
+            before,
+            "leaderships should stay stable when all disks are full"
+        );
         for node in 0..NODES {
             let rejected = alice.send(&cluster, node, &bob, "m1").await;
             assert_eq!(rejected, Err(RelayError::Overloaded));
@@ -137,7 +145,11 @@ fn sim_low_disk_space_rejects_large_messages_first() {
         };
         cluster.disk_space[1].set_low();
         tokio::time::sleep(REBALANCE_WAIT).await;
-        assert_eq!(send("1").await, Ok(1), "the others are enough");
+        assert_eq!(
+            send("1").await,
+            Ok(1),
+            "two nodes with enough space should be able to store a blob"
+        );
         cluster.disk_space[2].set_low();
         tokio::time::sleep(REBALANCE_WAIT).await;
         assert_eq!(send("2").await, Err(RelayError::NoSpace));
@@ -159,7 +171,8 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
             space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
         }
         let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
-        // As a door keeps a file: it asks, and a row of an entity holds what was written.
+        // Store a file as a frontend does: check the quota, upload the blob, and reference it from
+        // an entity row.
         let upload_file = async |sender_index: usize, is_new_device: bool| {
             let name = format!("stranger-{sender_index}");
             let album = EntityId::new(EntityKind(1), &name).unwrap();
@@ -184,7 +197,7 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
                 .transact(&album, entities.new_idempotency_key(), deadline(), attach)
                 .await
                 .unwrap();
-            // Leaders tell each other once a second.
+            // Shard leaders exchange their quota usage once per second.
             tokio::time::sleep(Duration::from_secs(3)).await;
             Ok::<_, RelayError>(album)
         };
@@ -196,7 +209,7 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
             }
         };
         assert_eq!(rejection, RelayError::NoSpace);
-        assert_eq!(stored.len(), 5, "of a hundred");
+        assert_eq!(stored.len(), 5, "new devices should get 5% of a disk that fits 100 files");
         let text = QuotaCheck {
             sender: DeviceId::new("stranger-98").unwrap(),
             is_new_device: true,

@@ -1,4 +1,5 @@
-//! A node that goes away: its leaderships and its connections move, by ticket, once.
+//! Tests for draining a node: leaderships move to other nodes, and clients resume there with
+//! single-use tickets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +18,7 @@ use crate::{
     },
 };
 
-/// Longer than three rounds of balancing leaders.
+/// Delay that is longer than 3 rounds of leader balancing.
 const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster, node: usize, bob: &Principal, received: &[u64]) -> Connection {
@@ -28,9 +29,11 @@ fn connect(cluster: &Cluster, node: usize, bob: &Principal, received: &[u64]) ->
     Connection { queue, session, received: Vec::new() }
 }
 
-/// The index of the node that the hint names.
+/// Returns the index of the node that a resume hint points to.
 fn target(hint: &ResumeHint) -> usize {
-    (0..NODES).find(|index| hint.url == Cluster::client_url(*index)).expect("a node's address")
+    (0..NODES)
+        .find(|index| hint.url == Cluster::client_url(*index))
+        .expect("the hint should contain the URL of a node")
 }
 
 #[test]
@@ -43,10 +46,10 @@ fn sim_draining_node_gives_up_leaderships_permanently() {
         let relay = cluster.relay(0);
         for round in 0..2 {
             let led = cluster.count_led_by(NodeId(1));
-            assert_eq!(led, 0, "round {round}");
+            assert_eq!(led, 0, "the draining node should lead no shards in round {round}");
             assert_eq!(relay.status().health, RelayHealth::Draining);
             assert_eq!(relay.status().not_ready_reason, Some("the node is shutting down"));
-            // It still serves whoever is there.
+            // A draining node still serves its existing clients.
             alice.send(&cluster, 0, &bob, &format!("m{round}")).await.unwrap();
             tokio::time::sleep(REBALANCE_WAIT).await;
         }
@@ -73,7 +76,8 @@ fn sim_leadership_transfer_is_not_reported_as_outage() {
 
 #[test]
 fn sim_draining_leader_does_not_stall_senders() {
-    // Four that lost a vote, or a majority, on the way, and another one. `.ci/night` runs more.
+    // Four of these seeds are regressions that lost a vote or a quorum during the drain.
+    // `.ci/night` runs more seeds.
     for seed in seeds_or([32, 62, 70, 87, 105]) {
         simulate(seed, run_rolling_drain);
     }
@@ -104,19 +108,19 @@ async fn run_rolling_drain(seed: u64) {
         cluster.start_node(stopped).await;
         cluster.wait_until_ready().await;
     }
-    // Simulated time knows no busy machine.
+    // The limit can be strict, because machine load does not affect simulated time.
     assert!(max_latency < Duration::from_secs(1), "seed {seed}: {max_latency:?}");
     let pending = bob.receive(&cluster, 0, Duration::ZERO).await;
-    assert_eq!(pending.len(), 100, "as many as one answer takes");
+    assert_eq!(pending.len(), 100, "the response should contain a full page of messages");
 }
 
-/// A device whose node goes away, and where that sends it.
+/// Registers a device, drains its node, and returns the device's principal and resume hint.
 async fn drain_and_get_hint(cluster: &Cluster) -> (Principal, ResumeHint) {
     let bob = Device::register(cluster, 0, "bob").await;
     let principal = bob.authenticate(cluster, 0).await.unwrap();
     cluster.node(0).drain(Duration::from_secs(5)).await;
     let mut hint = None;
-    eventually("a node to go on at", || {
+    eventually("a resume hint is available", || {
         hint = cluster.relay(0).resume_hint(&principal);
         hint.is_some()
     })
@@ -130,7 +134,7 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
         let cluster = Cluster::start(seed).await;
         let (principal, hint) = drain_and_get_hint(&cluster).await;
         let target = target(&hint);
-        assert_ne!(target, 0, "not the one that goes away");
+        assert_ne!(target, 0, "the hint should not point to the draining node");
         let rejected = Err(RelayError::Unauthenticated);
         for node in (0..NODES).filter(|node| *node != target) {
             assert_eq!(cluster.relay(node).redeem_ticket(&hint.ticket), rejected);
@@ -138,8 +142,12 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
         let relay = cluster.relay(target);
         assert_eq!(relay.redeem_ticket(&hint.ticket), Ok(principal.clone()));
         assert_eq!(relay.verify_principal(&principal, deadline()).await, Ok(()));
-        assert_eq!(relay.redeem_ticket(&hint.ticket), rejected, "once");
-        // Another one, used too late.
+        assert_eq!(
+            relay.redeem_ticket(&hint.ticket),
+            rejected,
+            "a ticket should be redeemable only once"
+        );
+        // An expired ticket is rejected.
         let hint = cluster.relay(0).resume_hint(&principal).unwrap();
         tokio::time::sleep(hint.expires_in + Duration::from_secs(1)).await;
         let target = self::target(&hint);
@@ -158,7 +166,7 @@ fn sim_ticket_of_revoked_key_grants_no_access() {
         assert_eq!(
             relay.verify_principal(&bearer, deadline()).await,
             Err(RelayError::Unauthenticated),
-            "nothing is done in its name"
+            "a ticket for a revoked API key should fail verification"
         );
         let mut connection = connect(&cluster, target(&hint), &bearer, &[]);
         assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
@@ -176,7 +184,8 @@ fn sim_messages_reported_on_resume_are_ackable_and_not_redelivered() {
             alice.send(&cluster, 0, &bob, &format!("m{number}")).await.unwrap();
         }
         let principal = bob.authenticate(&cluster, 1).await.unwrap();
-        // It got three over another node and saw none acknowledged.
+        // The device reports 3 messages that it received through another node but did not
+        // acknowledge.
         let mut connection = connect(&cluster, 1, &principal, &[1, 2, 3]);
         connection.wait_for_messages(1).await;
         assert_eq!(connection.ids(), ["m4"]);

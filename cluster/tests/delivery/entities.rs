@@ -1,5 +1,6 @@
-//! What entities do while nothing breaks: how long they take, and who waits for whom. What they do in
-//! trouble is in the simulation's purses.
+//! Tests for entity latency, concurrency, dead letters, watches and upgrades.
+//!
+//! The simulation tests cover entities under random faults.
 
 use std::{cell::Cell, sync::Arc, time::Duration};
 
@@ -32,10 +33,10 @@ use crate::{
 
 const LIST: EntityKind = EntityKind(1);
 
-/// What the code of lists panics over.
+/// Message value that makes `ListHandler` panic.
 const PANIC_VALUE: i64 = 666;
 
-/// Keeps the numbers that it is told, and takes no negative ones.
+/// An entity handler that stores each number it receives and rejects negative numbers.
 struct ListHandler;
 
 impl EntityHandler for ListHandler {
@@ -98,8 +99,11 @@ fn sim_entity_change_latency_is_within_twice_message_latency() {
             changes += started.elapsed();
             assert_eq!(counts, Ok(1));
         }
-        println!("a message {:?}, a change {:?}", messages / ROUNDS, changes / ROUNDS);
-        assert!(changes <= messages * 2, "{changes:?} and {messages:?}");
+        println!("{:?} per message, {:?} per entity change", messages / ROUNDS, changes / ROUNDS);
+        assert!(
+            changes <= messages * 2,
+            "entity changes took {changes:?}, more than twice the {messages:?} for messages"
+        );
     });
 }
 
@@ -126,8 +130,13 @@ fn sim_concurrent_writers_to_one_entity_are_serialized() {
         let mut counts = join_all(writers).await;
         counts.sort_unstable();
         assert_eq!(counts, (1..=WRITERS as i64).collect::<Vec<_>>());
-        // Each runs once to say what it reads and once over that; for tests twice each time.
-        assert!(runs.get() <= WRITERS * 4, "{} runs", runs.get());
+        // Each transaction runs once to find its read set and once on the data. Test builds double
+        // each run.
+        assert!(
+            runs.get() <= WRITERS * 4,
+            "the transactions ran {} times, more than expected",
+            runs.get()
+        );
     });
 }
 
@@ -176,16 +185,19 @@ fn sim_failing_message_does_not_block_other_entities() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
-        // What waits behind it comes once it is set aside.
+        // The next message is delivered once the failing one is dead-lettered.
         while read_numbers(&entities, &blocked).await != [1, 2] {
             assert!(started.elapsed() < Duration::from_secs(10));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert!(started.elapsed() > Duration::from_secs(1), "it was tried for a while");
+        assert!(
+            started.elapsed() > Duration::from_secs(1),
+            "the failing message should be retried before it is dead-lettered"
+        );
     });
 }
 
-/// Waits until a message was set aside, and answers all that were.
+/// Waits until there is at least one dead letter and returns all pending issues.
 async fn wait_for_dead_letters(admin: &dyn ClusterAdmin) -> PendingIssues {
     let started = Instant::now();
     loop {
@@ -218,7 +230,7 @@ fn sim_operator_lists_retries_and_drops_dead_letters() {
         assert_eq!((count, seen[0].kind, seen[0].attempts), (1, LIST.0, 6), "{seen:?}");
         assert_eq!(seen[0].reason, IssueKind::MessageRejected);
         assert!(!seen[0].error.is_empty());
-        // Repeated, it fails as it did, behind the one that came after it.
+        // The retried message is queued behind the second message and fails again.
         assert_eq!(
             admin.resolve_dead_letters(Some(id), DeadLetterAction::Retry, deadline()).await,
             Ok(1)
@@ -266,45 +278,49 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
         let short = Duration::from_millis(100);
         let long = Duration::from_secs(20);
         let mut watch = entities.watch(&watched).unwrap();
-        timeout(short, watch.changed()).await.expect("the watch stands");
-        // Nothing happens, for longer than a leader lets anybody wait.
-        timeout(long, watch.changed()).await.expect_err("nothing has changed");
+        timeout(short, watch.changed()).await.expect("a new watch should fire once immediately");
+        // The watch stays quiet even beyond the leader's maximum wait time.
+        timeout(long, watch.changed())
+            .await
+            .expect_err("the watch should not fire without a change");
         for _ in 0..3 {
             change().await;
-            timeout(short, watch.changed()).await.expect("it has changed");
+            timeout(short, watch.changed()).await.expect("the watch should fire after a change");
         }
         let mut second = entities.watch(&watched).unwrap();
-        timeout(short, second.changed()).await.expect("it is what it is");
+        timeout(short, second.changed()).await.expect("a new watch should fire once immediately");
         change().await;
         change().await;
-        timeout(short, watch.changed()).await.expect("the first is told");
-        timeout(short, second.changed()).await.expect("and so is the second");
+        timeout(short, watch.changed()).await.expect("the first watch should fire");
+        timeout(short, second.changed()).await.expect("the second watch should fire");
         drop(second);
-        // Others' changes are nothing to it.
+        // Changes to other entities do not trigger the watch.
         timeout(short, watch.changed()).await.ok();
         entities
             .transact(&list("other"), entities.new_idempotency_key(), deadline(), increment)
             .await
             .unwrap();
-        timeout(short, watch.changed()).await.expect_err("another one has changed");
+        timeout(short, watch.changed())
+            .await
+            .expect_err("the watch should not fire for another entity");
         cluster.crash(leader);
-        timeout(long, watch.changed()).await.expect("somebody else leads");
+        timeout(long, watch.changed()).await.expect("the watch should fire after a leader change");
         change().await;
-        timeout(short * 10, watch.changed()).await.expect("it has changed");
+        timeout(short * 10, watch.changed()).await.expect("the watch should fire after a change");
     });
 }
 
-/// A feature that only these tests know.
+/// A feature bit that exists only in these tests.
 const LIMITS: u64 = 1 << 63;
 
-/// What the release before keeps.
+/// The row as the previous release stores it.
 #[derive(Serialize, Deserialize)]
 struct OldCard {
     uses: i64,
 }
 impl Row for OldCard {}
 
-/// What this one keeps.
+/// The row as the new release stores it, with an added field.
 #[derive(Serialize, Deserialize)]
 struct Card {
     uses: i64,
@@ -352,7 +368,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         };
         upgrade(&mut cluster, 0).await;
         upgrade(&mut cluster, 1).await;
-        // Both releases work on the same row, and nobody says what the older one would not read.
+        // Both releases can update the row, but the new field cannot be written while an old node
+        // may read it.
         assert_eq!(change(&cluster, 0, &use_new_card(None)).await, Ok(1));
         assert_eq!(change(&cluster, 2, &use_old_card).await, Ok(2));
         assert_eq!(
@@ -364,7 +381,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         let finish = || admin.execute(AdminCommand::FinishUpgrade, deadline());
         assert_eq!(finish().await, Err(AdminError::OlderRelease(3)));
         upgrade(&mut cluster, 2).await;
-        // However long all have run the new release, there is a way back until the operator says so.
+        // Even with all nodes upgraded, a rollback stays possible until the operator finishes the
+        // upgrade.
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         assert_eq!(
             change(&cluster, 1, &use_new_card(Some(9))).await,
@@ -378,19 +396,19 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         upgrade(&mut cluster, 2).await;
         assert_eq!(admin.status(deadline()).await.unwrap().upgrade, Some(UpgradeStatus::default()));
         finish().await.unwrap();
-        eventually("the feature is on", || {
+        eventually("the feature is enabled on all nodes", || {
             let features = |index| cluster.node(index).topology().map(|topology| topology.features);
             (0..NODES).all(|index| features(index).is_some_and(|enabled| enabled & LIMITS != 0))
         })
         .await;
         assert_eq!(change(&cluster, 1, &use_new_card(Some(9))).await, Ok(4));
         assert_eq!(admin.status(deadline()).await.unwrap().upgrade, None);
-        // Whoever would be older now says so, and takes nothing for damaged.
+        // Old code reports the new row as too new, not as corrupt.
         assert_eq!(change(&cluster, 2, &use_old_card).await, Err(TxnError::TooNew));
     });
 }
 
-/// Tells `to` a number from an entity of another shard, and waits until it has arrived.
+/// Sends a number from entity `from` to entity `to` and waits until it arrives.
 async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
     let entities = cluster.node(0).entities();
     let post = |rows: &mut Transaction<'_>| {
@@ -400,13 +418,16 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
     entities.transact(&list(from), entities.new_idempotency_key(), deadline(), post).await.unwrap();
     let started = Instant::now();
     while read_numbers(&entities, &list(to)).await != [number] {
-        assert!(started.elapsed() < Duration::from_secs(10), "{to} hears nothing");
+        assert!(
+            started.elapsed() < Duration::from_secs(10),
+            "timed out waiting for {to} to receive the message"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// After a restore or a recovery one shard may have heard of a later epoch of another one than that one knows
-/// of, or lack what that one has forgotten.
+/// After a restore or recovery, a receiving shard may know a later outbox epoch than the sender
+/// does. It may also lack messages that the sender has already deleted.
 #[test]
 fn sim_out_of_sync_shards_start_new_outbox_epoch() {
     simulate(1, |seed| async move {
@@ -445,7 +466,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             blobs: Vec::new(),
             index: None,
         });
-        // In one entry: it is forgotten before anybody can send it.
+        // Both commands share one log entry, so the message is deleted before it can be sent.
         let mark_sent = EntityCommand::TruncateOutbox { to: shard(&to), last_seq: u64::MAX - 1 };
         let source = handle(from).await;
         let both = [post, mark_sent]

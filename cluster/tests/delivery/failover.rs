@@ -1,4 +1,4 @@
-//! What the relay does while nodes die and the network breaks.
+//! Tests for message delivery during node crashes and network partitions.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Sends until it is accepted.
+/// Sends a message, retrying until it is accepted.
 async fn send_with_retry(cluster: &Cluster, node: usize, alice: &Device, bob: &Device, id: &str) {
     let wait_deadline = Instant::now() + Duration::from_secs(30);
     loop {
@@ -67,7 +67,10 @@ fn sim_leader_crash_during_delivery_causes_no_loss_or_duplicates() {
 async fn wait_until_empty(cluster: &Cluster, node: usize, device: &Device) {
     let wait_deadline = Instant::now() + Duration::from_secs(30);
     while !device.receive(cluster, node, Duration::ZERO).await.is_empty() {
-        assert!(Instant::now() < wait_deadline, "what was acknowledged is forgotten");
+        assert!(
+            Instant::now() < wait_deadline,
+            "timed out waiting for acknowledged messages to be deleted"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -106,10 +109,10 @@ fn sim_traffic_resumes_within_two_seconds_of_leader_partition() {
             send_with_retry(&cluster, sender_node, &alice, &bob, "before").await;
             cluster.fabric.isolate(NodeId(leader as u16 + 1));
             let started = Instant::now();
-            // One request, which waits at a node that can be reached.
+            // A single request to a reachable node waits for the new leader.
             let message = alice.message(&bob, "after", Priority::Normal);
             cluster.relay(sender_node).send(message, deadline()).await.unwrap();
-            // The sender's own key may have been leased by the one that is cut off.
+            // The isolated node may also have granted the lease for the sender's API key.
             alice.authenticate(&cluster, sender_node).await.unwrap();
             let gap = started.elapsed();
             assert!(gap < Duration::from_secs(2), "seed {seed}: {gap:?}");
@@ -202,7 +205,7 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             let leader = cluster.wait_for_leader(&bob.id).await;
             let isolated = (leader + 1) % NODES;
             let mut connection = bob.connect(&cluster, isolated, WINDOW).await;
-            // Its key is leased there, its connection subscribed.
+            // Wait until the node holds a lease on the API key and the connection is subscribed.
             tokio::time::sleep(Duration::from_secs(5)).await;
             let principal = bob.authenticate(&cluster, isolated).await.unwrap();
             cluster.fabric.isolate(NodeId(u16::try_from(isolated + 1).unwrap()));
@@ -212,7 +215,11 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
             let short_deadline = Instant::now() + Duration::from_millis(200);
             let result = cluster.relay(isolated).authenticate(&bob.key, short_deadline).await;
-            assert_eq!(result, Err(RelayError::Unavailable), "seed {seed}: it cannot know");
+            assert_eq!(
+                result,
+                Err(RelayError::Unavailable),
+                "seed {seed}: the isolated node should be unable to verify the API key"
+            );
             cluster.fabric.heal();
             assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
             let mut result = Ok(principal);
@@ -239,12 +246,18 @@ fn sim_sends_fail_without_quorum_and_succeed_after_recovery() {
         let message = alice.message(&bob, "during", Priority::Normal);
         let result = cluster.relay(0).send(message, send_deadline).await;
         assert_eq!(result, Err(RelayError::Unavailable));
-        assert!(started.elapsed() < Duration::from_millis(4100), "the deadline is kept");
-        eventually("who is cut off says so", || {
+        assert!(
+            started.elapsed() < Duration::from_millis(4100),
+            "the send should fail at its deadline"
+        );
+        eventually("the node without a quorum reports that it is not ready", || {
             cluster.node(0).not_ready_reason().is_some_and(|reason| reason.contains("leaders"))
         })
         .await;
-        assert!(started.elapsed() < Duration::from_secs(8), "soon");
+        assert!(
+            started.elapsed() < Duration::from_secs(8),
+            "the node should report not ready within 8 s"
+        );
         cluster.start_node(1).await;
         cluster.start_node(2).await;
         cluster.wait_until_ready().await;
@@ -252,7 +265,10 @@ fn sim_sends_fail_without_quorum_and_succeed_after_recovery() {
         connection.wait_for_messages(2).await;
         let seqs: BTreeSet<_> = connection.received.iter().map(|message| message.seq).collect();
         assert_eq!(seqs.len(), 2);
-        eventually("the connection is open", || connection.read().is_empty()).await;
+        eventually("the connection has no pending close or other notice", || {
+            connection.read().is_empty()
+        })
+        .await;
     });
 }
 
@@ -266,7 +282,7 @@ fn sim_isolated_leader_of_all_shards_reports_not_ready() {
         assert_eq!(cluster.count_led_by(NodeId(2)) + cluster.count_led_by(NodeId(3)), 0);
         cluster.crash(1);
         cluster.crash(2);
-        eventually("it leads nobody without them", || {
+        eventually("the isolated leader reports that it is not ready", || {
             cluster.node(0).not_ready_reason().is_some_and(|reason| reason.contains("leaders"))
         })
         .await;

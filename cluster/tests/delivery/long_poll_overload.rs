@@ -1,4 +1,4 @@
-//! What a crowd of clients that wait leaves for others.
+//! Checks that a flood of long polls does not block Raft or other clients.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// More than may wait at a node.
+/// Number of long polls, which exceeds a node's limit.
 const LONG_POLLS: usize = 17_000;
 
 #[test]
@@ -27,7 +27,7 @@ fn sim_excess_long_polls_block_neither_raft_nor_other_clients() {
             by_leader[leader].get_or_insert(device);
         }
         let [local, remote @ ..] =
-            by_leader.map(|device| device.expect("each node leads some shard"));
+            by_leader.map(|device| device.expect("each node should lead at least one shard"));
         let fetch = FetchOptions { limit: 1, wait: Duration::from_secs(60), after: None };
         let deadline = Instant::now() + Duration::from_secs(70);
         let mut polls = JoinSet::new();
@@ -36,7 +36,11 @@ fn sim_excess_long_polls_block_neither_raft_nor_other_clients() {
             polls.spawn(async move { relay.receive(&device, fetch, deadline).await });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(local.send(&cluster, 0, &local, "first").await, Ok(1), "a majority has it");
+        assert_eq!(
+            local.send(&cluster, 0, &local, "first").await,
+            Ok(1),
+            "the message should still replicate to a quorum"
+        );
         local.acknowledge(&cluster, 0, &["first"]).await;
         let (received, sent) = tokio::join!(
             local.receive(&cluster, 0, Duration::from_secs(30)),

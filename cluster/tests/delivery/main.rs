@@ -1,6 +1,6 @@
-//! Delivery over three simulated nodes: one single-threaded runtime with paused time, simulated
-//! network and disks.
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+//! Message delivery tests on three simulated nodes, with a single-threaded runtime, paused time,
+//! and a simulated network and disks.
+#![allow(clippy::unwrap_used, reason = "test helpers report failure by panicking")]
 
 mod allocations;
 mod blobs;
@@ -27,7 +27,7 @@ mod snapshots;
 mod support;
 mod traces;
 
-/// Runs `scenario` in a runtime of its own; everything random follows from `seed`.
+/// Runs `scenario` in a new runtime with paused time. All randomness is derived from `seed`.
 fn simulate<F: Future<Output = ()>>(seed: u64, scenario: impl FnOnce(u64) -> F) {
     heliograph_cluster::simulation::seed_raft(seed);
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,4 +1,4 @@
-//! What the relay does while nothing breaks.
+//! Tests for message delivery in a healthy cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
             for recipient_node in 0..NODES {
                 let bob =
                     Device::register(&cluster, node, &format!("bob-{node}-{recipient_node}")).await;
-                // What waits is read over REST and stays until it is acknowledged.
+                // A pending message can be fetched repeatedly until it is acknowledged.
                 alice.send(&cluster, node, &bob, "waits").await.unwrap();
                 for _ in 0..2 {
                     let fetched = bob.receive(&cluster, recipient_node, Duration::ZERO).await;
@@ -33,7 +33,7 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
                 }
                 assert_eq!(bob.acknowledge(&cluster, node, &["waits"]).await, 1);
                 assert!(bob.receive(&cluster, recipient_node, Duration::ZERO).await.is_empty());
-                // What comes while connected is pushed.
+                // A message that arrives while the device is connected is pushed.
                 let mut connection = bob.connect(&cluster, recipient_node, WINDOW).await;
                 alice.send(&cluster, node, &bob, "comes").await.unwrap();
                 connection.wait_for_messages(1).await;
@@ -47,7 +47,8 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
     });
 }
 
-/// An entry costs nearly the same whatever it carries: acknowledgements wait for the next message.
+/// A Raft entry costs about the same regardless of its content, so acknowledgments wait to share an
+/// entry with the next message.
 #[test]
 fn sim_acks_share_log_entries_with_following_messages() {
     const MESSAGES: u64 = 50;
@@ -61,7 +62,8 @@ fn sim_acks_share_log_entries_with_following_messages() {
         let mut next = Instant::now();
         for number in 1..=MESSAGES {
             tokio::time::sleep_until(next).await;
-            // Longer apart than an acknowledgement is on its way, and less than it waits in all.
+            // The interval is longer than an acknowledgment's transit time but shorter than its
+            // maximum batching delay.
             next += Duration::from_millis(14);
             let id = number.to_string();
             alice.send(&cluster, leader, &bob, &id).await.unwrap();
@@ -70,16 +72,19 @@ fn sim_acks_share_log_entries_with_following_messages() {
         }
         wait_until_empty(&cluster, leader, &bob).await;
         let entries = cluster.applied_index(leader, &bob.id) - before;
-        // The last acknowledgement comes alone.
-        assert!(entries <= MESSAGES + 5, "{entries} entries for {MESSAGES} messages");
+        // The last acknowledgment needs its own entry.
+        assert!(entries <= MESSAGES + 5, "too many log entries: {entries} for {MESSAGES} messages");
     });
 }
 
-/// Waits until nothing is pending for the device.
+/// Waits until the device has no pending messages.
 async fn wait_until_empty(cluster: &Cluster, node: usize, device: &Device) {
     let wait_deadline = deadline();
     while !device.receive(cluster, node, Duration::ZERO).await.is_empty() {
-        assert!(Instant::now() < wait_deadline, "acknowledged messages are forgotten");
+        assert!(
+            Instant::now() < wait_deadline,
+            "timed out waiting for acknowledged messages to be deleted"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -107,7 +112,7 @@ fn sim_device_switching_nodes_receives_backlog_in_order() {
             let first = by_id(&expected[0]);
             assert_eq!(connection.session.acknowledge(&[first]), 1);
             acknowledged += 1;
-            // What it said last counts although it is gone.
+            // The acknowledgment takes effect even though the connection closes immediately.
             drop(connection);
             wait_for_pending(&cluster, node, &bob, 21 - acknowledged).await;
         }
@@ -117,7 +122,10 @@ fn sim_device_switching_nodes_receives_backlog_in_order() {
 async fn wait_for_pending(cluster: &Cluster, node: usize, device: &Device, count: usize) {
     let wait_deadline = deadline();
     while device.receive(cluster, node, Duration::ZERO).await.len() != count {
-        assert!(Instant::now() < wait_deadline, "{count} messages are pending");
+        assert!(
+            Instant::now() < wait_deadline,
+            "timed out waiting for exactly {count} pending messages"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -138,13 +146,14 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
         let session = cluster.relay(1).connect(&principal, &[], window, sink);
         tokio::time::sleep(Duration::from_secs(3)).await;
         let pushed: usize = queue.take().iter().map(message_count).sum();
-        assert_eq!(pushed, 3, "no more than the window");
+        assert_eq!(pushed, 3, "pushes should stop at the window size");
         session.mark_delivered(&[(Priority::Normal, 1), (Priority::Normal, 2)]);
         tokio::time::sleep(Duration::from_secs(3)).await;
         let pushed: usize = queue.take().iter().map(message_count).sum();
-        assert_eq!(pushed, 2, "as many as were written");
+        assert_eq!(pushed, 2, "each delivered message should free one window slot");
         drop(session);
-        // A connection whose queue has no room is told to close once it has, and loses nothing.
+        // A connection with a full queue is closed once the queue has space again, and no message
+        // is lost.
         let queue = Arc::new(PushQueue::new(1));
         queue.push(Push::Ephemeral(bytes::Bytes::new())).unwrap();
         let sink: Arc<dyn PushSink> = queue.clone();
@@ -152,7 +161,7 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(matches!(queue.take()[..], [Push::Ephemeral(_)]));
         let mut last_push = None;
-        eventually("it is told to close", || {
+        eventually("the connection receives a close", || {
             last_push = queue.take().pop();
             last_push.is_some()
         })
@@ -166,7 +175,7 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
 fn message_count(push: &Push) -> usize {
     match push {
         Push::Messages(messages) => messages.len(),
-        other => panic!("{other:?} is not messages"),
+        other => panic!("expected messages, got {other:?}"),
     }
 }
 
@@ -182,7 +191,7 @@ fn sim_only_offered_messages_can_be_acked() {
         let unknown = [AckItem::Seq(Priority::Normal, 2), by_id("second")];
         assert_eq!(connection.session.acknowledge(&unknown), 0);
         drop(connection);
-        // What comes now is offered to nobody.
+        // No connection is open, so the next message is not offered to the device.
         tokio::time::sleep(Duration::from_secs(1)).await;
         alice.send(&cluster, 0, &bob, "second").await.unwrap();
         assert_eq!(bob.acknowledge(&cluster, 2, &["second", "never sent"]).await, 0);
@@ -190,7 +199,8 @@ fn sim_only_offered_messages_can_be_acked() {
         assert_eq!(ids(&fetched), ["first", "second"]);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 1);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 0);
-        // Long after, when nobody remembers what was offered, but it was accepted long before.
+        // An old message can still be acknowledged after the record of offered messages has
+        // expired.
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(bob.acknowledge(&cluster, 1, &["first"]).await, 1);
     });
@@ -249,7 +259,7 @@ fn sim_long_poll_with_fractional_millisecond_wait_returns() {
     simulate(12, |seed| async move {
         let cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
-        // At the leader itself nothing takes any time but the wait.
+        // Poll on the leader, where no network latency adds to the wait.
         let leader = cluster.wait_for_leader(&bob.id).await;
         for micros in [1, 999, 1_001, 10_000_500] {
             let started = Instant::now();
@@ -275,12 +285,15 @@ fn sim_key_is_valid_on_all_nodes_until_revoked() {
         let principal = bob.authenticate(&cluster, 0).await.unwrap();
         cluster.relay(1).revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
         for (node, connection) in connections.iter_mut().enumerate() {
-            // At once, without waiting for anything.
+            // The revocation takes effect on every node immediately.
             assert_eq!(bob.authenticate(&cluster, node).await, Err(RelayError::Unauthenticated));
             assert!(second.authenticate(&cluster, node).await.is_ok());
             assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
         }
-        assert!(surviving.read().is_empty(), "the other key's connection lives");
+        assert!(
+            surviving.read().is_empty(),
+            "the connection with the other API key should stay open"
+        );
         let mut late = {
             let queue = Arc::new(PushQueue::new(usize::MAX));
             let sink: Arc<dyn PushSink> = queue.clone();
@@ -364,7 +377,7 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
         }
         for recipient_node in 0..NODES {
             let connection = bob.connect(&cluster, recipient_node, WINDOW).await;
-            // Absence is believed for a moment, and so is a former place.
+            // Wait until the nodes' cached location of the device has expired.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             for node in 0..NODES {
                 for number in 1..=3 {
@@ -377,10 +390,10 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
                     );
                 }
                 let mut received = Vec::new();
-                eventually("frames arrive", || {
+                eventually("the ephemeral frames arrive", || {
                     received.extend(connection.queue.take().into_iter().map(|push| match push {
                         Push::Ephemeral(payload) => payload[0],
-                        other => panic!("{other:?} is not a live frame"),
+                        other => panic!("expected an ephemeral frame, got {other:?}"),
                     }));
                     received.len() >= 3
                 })

@@ -1,4 +1,4 @@
-//! Copies for linked devices, over shards, nodes and elections.
+//! Tests for message copies to linked devices across shards, nodes and leader elections.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// Six phones, linked in pairs: some pairs are in one shard, and some are not.
+/// Registers 6 devices and links them in pairs. Some pairs share a shard and some do not.
 async fn register_linked_pairs(cluster: &Cluster) -> Vec<Device> {
     let mut phones = Vec::new();
     for number in 0..6 {
@@ -67,7 +67,7 @@ fn sim_linked_device_gets_each_copy_once_despite_leader_crash() {
             let mut message_ids = ids(&received);
             message_ids.dedup();
             assert_eq!(message_ids.len(), 20, "{message_ids:?}");
-            // By their names, as phones acknowledge.
+            // Acknowledge by message id, as phones do.
             let message_ids: Vec<&str> = message_ids.iter().map(String::as_str).collect();
             assert_eq!(pair[1].acknowledge(&cluster, survivor, &message_ids).await, 20);
             assert_eq!(pair[0].receive(&cluster, survivor, Duration::ZERO).await.len(), 20);
@@ -77,7 +77,7 @@ fn sim_linked_device_gets_each_copy_once_despite_leader_crash() {
 
 #[test]
 fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
-    /// More than a row has room for.
+    /// Content size that is too large for a row, so it is stored as a blob.
     const BYTES: usize = 500_000;
     simulate(2, |seed| async move {
         let mut cluster = Cluster::start_with_all_features(seed).await;
@@ -94,7 +94,7 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
                 let message = NewMessage { content, ..message };
                 cluster.relay(survivor).send(message, deadline()).await.unwrap();
             }
-            // It has left before the copy is where it belongs.
+            // The original is acknowledged before its copy reaches the linked device.
             assert_eq!(phone.acknowledge(&cluster, survivor, &["large", "small"]).await, 2);
         }
         cluster.crash(leader);
@@ -117,6 +117,6 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
             assert_eq!(phone.acknowledge(&cluster, survivor, &message_ids).await, 2);
         }
         cluster.start_node(leader).await;
-        eventually("nothing is left", || cluster.chunk_counts() == [0; NODES]).await;
+        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
     });
 }

@@ -1,4 +1,5 @@
-//! What one connection sends to one recipient is accepted in its order, whatever becomes of leaders.
+//! Checks that messages from one connection to one recipient are accepted in order, despite leader
+//! changes.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -16,14 +17,14 @@ use crate::{
     },
 };
 
-/// What a client writes without waiting for answers.
+/// Number of messages that the client sends without waiting for responses.
 const MESSAGES: usize = 300;
-/// As many as a front door has under way for a connection.
+/// Maximum number of sends in flight, the same as a frontend allows per connection.
 const IN_FLIGHT: usize = 256;
 
 type SendFuture = BoxFuture<'static, (usize, Result<Accepted, RelayError>)>;
 
-/// What a front door does with the messages of one connection.
+/// Pipelines the sends of one connection, as a frontend does.
 #[derive(Default)]
 struct Pipeline {
     in_flight: FuturesUnordered<SendFuture>,
@@ -31,7 +32,7 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    /// Begins to send as soon as there is room. It is polled at once.
+    /// Waits for a free slot, then starts a send and polls it once to fix its order.
     async fn send(&mut self, alice: (&Device, &Connection), bob: &Device, number: usize) {
         while self.in_flight.len() >= IN_FLIGHT {
             self.complete_next().await;
@@ -52,7 +53,7 @@ impl Pipeline {
     }
 }
 
-/// All that waits for a device.
+/// Returns the numbers of all messages that are pending for a device.
 async fn pending_numbers(cluster: &Cluster, node: usize, device: &Device) -> Vec<usize> {
     let (mut numbers, mut after) = (Vec::new(), None);
     loop {
@@ -66,7 +67,7 @@ async fn pending_numbers(cluster: &Cluster, node: usize, device: &Device) -> Vec
     }
 }
 
-/// What happens to the leader of the recipient's shard.
+/// A fault injected into the leader of the recipient's shard.
 #[derive(Clone, Copy)]
 enum LeaderFault {
     Crash,
@@ -74,7 +75,7 @@ enum LeaderFault {
     Partition,
 }
 
-/// Sends in a stream while the recipient's leader is in trouble.
+/// Pipelines messages while `fault` hits the recipient's leader, and checks their order.
 async fn send_during_fault(seed: u64, fault: LeaderFault) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(seed).await;
@@ -109,7 +110,7 @@ async fn send_during_fault(seed: u64, fault: LeaderFault) {
         }
     };
     let (accepted, ()) = tokio::join!(sending, inject_fault);
-    assert_eq!(accepted, MESSAGES, "seed {seed}: all are accepted");
+    assert_eq!(accepted, MESSAGES, "seed {seed}: all messages should be accepted");
     let expected: Vec<_> = (0..MESSAGES).collect();
     assert_eq!(pending_numbers(&cluster, node, &bob).await, expected, "seed {seed}");
 }
@@ -153,9 +154,9 @@ fn sim_timed_out_sends_are_resolved_before_later_sends() {
         while !pipeline.in_flight.is_empty() {
             pipeline.complete_next().await;
         }
-        assert!(pipeline.accepted.is_empty(), "no quorum: their senders learn nothing");
+        assert!(pipeline.accepted.is_empty(), "no send should be confirmed without a quorum");
         cluster.fabric.heal();
-        // A client that knows no answers goes on.
+        // The client continues to send without knowing the outcome of its earlier messages.
         pipeline.send((&alice, &connection), &bob, LOST).await;
         pipeline.complete_next().await;
         assert_eq!(pipeline.accepted.len(), 1);

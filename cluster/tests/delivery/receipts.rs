@@ -1,4 +1,4 @@
-//! Senders who want to know hear what became of their messages, whoever dies.
+//! Tests for acknowledgment and expiry receipts, including during node crashes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Device {
-    /// Sends a message and wants to know what becomes of it.
+    /// Sends a message and requests a receipt for it.
     async fn send_with_receipt(
         &self,
         cluster: &Cluster,
@@ -29,7 +29,7 @@ impl Device {
         cluster.relay(0).send(message, deadline()).await.unwrap();
     }
 
-    /// What it was told, and by whom; takes it.
+    /// Receives and acknowledges the pending receipts, and returns the sender and content of each.
     async fn take_receipts(&self, cluster: &Cluster, node: usize) -> Vec<(String, String)> {
         let received = self.receive(cluster, node, Duration::from_secs(20)).await;
         let message_ids = ids(&received);
@@ -52,7 +52,7 @@ fn sim_sender_gets_receipts_for_ack_and_expiry() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start_with_all_features(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
-        // Their mailboxes are in many shards, and one is in that of alice.
+        // The recipients are spread over the shards, and at least one shares a shard with alice.
         for number in 0..12 {
             let name = format!("friend-{number}");
             let friend = Device::register(&cluster, 0, &name).await;
@@ -96,7 +96,7 @@ fn sim_receipt_arrives_once_despite_leader_crash() {
         cluster.start_node(leader).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(alice.receive(&cluster, leader, Duration::ZERO).await, []);
-        // What it asked for comes, whomever it takes messages from.
+        // A requested receipt is delivered regardless of the device's contact policy.
         let listed_only = heliograph_cluster_api::ContactChange::SetPolicy(
             heliograph_cluster_api::AcceptPolicy::Listed,
         );

@@ -1,4 +1,4 @@
-//! A phone takes a device over by its recovery code: on all nodes at once.
+//! Checks that recovering a device with a recovery code takes effect on all nodes at once.
 
 use heliograph_cluster_api::{
     CloseReason, Env, RecoveryCode, RecoveryProof, Registration, RegistrationProof, RelayError,

@@ -1,4 +1,5 @@
-//! Connections that have no room for what comes, and devices that are away.
+//! Tests for redelivery to connections with full queues, and for push notifications to offline
+//! devices.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,11 +30,11 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
         for (number, id) in ids.iter().enumerate() {
             let mut message = alice.message(&bob, id, Priority::Normal);
             if number % 7 == 3 {
-                // Its content comes by another way.
+                // This message is large enough to be stored as a blob.
                 message.content = vec![7; 100_000].into();
             }
             if number % 7 == 5 {
-                // What is skipped has its place as well.
+                // This message expires, and its skip notice must keep its position in the order.
                 message.ttl = Some(Duration::from_millis(1));
             }
             cluster.relay(0).send(message, deadline()).await.unwrap();
@@ -44,10 +45,10 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
             number += 1;
             (number - 1) % 7 != 5
         });
-        eventually("all come", || {
+        eventually("all unexpired messages arrive", || {
             let before = connection.received.len();
             connection.read();
-            // It has room now, and says so more often than it needs to.
+            // The queue has space again. Resuming more often than necessary must be harmless.
             connection.session.resume_after(Duration::from_millis(before as u64 % 3));
             if let Some(message) = connection.received.get(before) {
                 connection.session.acknowledge(&[by_id(message.message_id.as_str())]);
@@ -67,7 +68,7 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         let bob = Device::register(&cluster, 0, "bob").await;
         let enable_push = ContactChange::SetPushEnabled(true);
         cluster.relay(0).update_contacts(&bob.id, enable_push, None, deadline()).await.unwrap();
-        // Who is woken within this time.
+        // Returns the next device that needs a push notification within `seconds`, if any.
         let next_to_wake = async |relays: Vec<Arc<dyn heliograph_cluster_api::Relay>>, seconds| {
             let next = relays.iter().map(|relay| relay.next_device_to_wake());
             let next = tokio::time::timeout(Duration::from_secs(seconds), select_all(next)).await;
@@ -82,22 +83,26 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         assert_eq!(
             next_to_wake(all_relays(&cluster), 60).await,
             None,
-            "it was called a moment ago"
+            "a recently notified device should not be notified again"
         );
 
-        // It came, and is gone again: what is new wakes it.
+        // After the device connects and disconnects, a new message triggers another notification.
         let mut connection = bob.connect(&cluster, 1, WINDOW).await;
         connection.wait_for_messages(2).await;
         alice.send(&cluster, 0, &bob, "m3").await.unwrap();
         connection.wait_for_messages(3).await;
-        assert_eq!(next_to_wake(all_relays(&cluster), 5).await, None, "it is awake");
+        assert_eq!(
+            next_to_wake(all_relays(&cluster), 5).await,
+            None,
+            "a connected device should not be notified"
+        );
         assert_eq!(connection.session.acknowledge(&["m1", "m2", "m3"].map(by_id)), 3);
         drop(connection);
         tokio::time::sleep(Duration::from_secs(5)).await;
         alice.send(&cluster, 0, &bob, "m4").await.unwrap();
         assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
 
-        // Its node dies before it could call: another one does.
+        // If the leader crashes before it sends the notification, another node sends it.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         let others =

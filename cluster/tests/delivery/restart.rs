@@ -1,4 +1,4 @@
-//! Nodes that come back on a slow disk.
+//! Tests for nodes that restart on a slow disk.
 
 use std::time::Duration;
 
@@ -9,12 +9,14 @@ use crate::{
     support::cluster::{Cluster, eventually},
 };
 
-/// Longer than a node waits before it looks again which replicas it should run.
+/// Delay of each log read. It is longer than the interval at which a node checks which replicas to
+/// run.
 const LOG_READ_DELAY: Duration = Duration::from_millis(700);
-/// Some of those looks.
+/// Time to observe the node, long enough for several replica checks.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(10);
 
-/// Two Rafts of one replica would answer for each other and write into one log.
+/// Two Raft instances for one replica would respond in each other's place and write to the same
+/// log.
 #[test]
 fn sim_slow_opening_replica_is_started_only_once() {
     simulate(41, async |seed| {

@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// Simulated time in which an election ends and all updates are committed.
+/// Simulated time that is enough for an election to finish and all updates to commit.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-/// Registers Alice and Bob, and connects Bob at node `at` with a backlog of `m1` and `m2`.
+/// Registers Alice and Bob, and connects Bob to `node` with a backlog of `m1` and `m2`.
 async fn connect_with_backlog(cluster: &Cluster, node: usize) -> (Device, Device, Connection) {
     let alice = Device::register(cluster, 0, "alice").await;
     let bob = Device::register(cluster, 0, "bob").await;
@@ -154,9 +154,13 @@ fn sim_early_pong_loses_nothing_before_upgrade_finishes() {
         second.wait_for_messages(2).await;
         send_pong(&second);
         sleep(SETTLE_TIME).await;
-        assert_eq!(count_pushed(&cluster, 0, &bob).await, 2, "the messages are still pending");
+        assert_eq!(
+            count_pushed(&cluster, 0, &bob).await,
+            2,
+            "the messages should still be pending"
+        );
 
-        // The open connection's Pong takes effect without another one.
+        // The Pong on the open connection takes effect after the upgrade, without being sent again.
         admin.execute(AdminCommand::FinishUpgrade, deadline()).await.unwrap();
         sleep(SETTLE_TIME).await;
         assert_eq!(count_pushed(&cluster, 0, &bob).await, 0);

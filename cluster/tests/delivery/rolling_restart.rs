@@ -1,4 +1,5 @@
-//! A rolling restart under traffic, in simulated time: no request waits for a second.
+//! Checks that no request takes 1 s or more during a rolling restart under traffic, in simulated
+//! time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,22 +17,23 @@ use crate::{
     },
 };
 
-/// What no request may take: the promise.
+/// Guaranteed upper bound on request latency during a rolling restart.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
-/// Pairs of sender and recipient: their mailboxes lie in all of the four shards, and a third of them
-/// enters at each node.
+/// Number of sender and recipient pairs. Their mailboxes cover all 4 shards, and each node serves a
+/// third of them.
 const PAIRS: usize = 12;
-/// The least that traffic flows between two restarts: leaderships return in the meantime.
+/// Minimum time between two restarts, during which leaderships are rebalanced.
 const RESTART_INTERVAL: Duration = Duration::from_secs(12);
-/// Between two messages of a pair.
+/// Interval between two messages of a pair.
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a node is entered; held by each request under way.
+/// A node's client endpoint. Each request in flight holds a reference to it.
 type Endpoint = Arc<Arc<dyn Relay>>;
-/// The nodes' doors; `None` from when a node lets its clients go until it is ready.
+/// The endpoint of each node, or `None` from the time the node disconnects its clients until it is
+/// ready again.
 type Endpoints = Arc<Mutex<Vec<Option<Endpoint>>>>;
 
-/// The longest that a request of each kind took, and how many messages made their way.
+/// Highest latency of each kind of request, and the number of messages delivered.
 #[derive(Debug, Default)]
 struct MaxLatencies {
     send: Duration,
@@ -40,7 +42,7 @@ struct MaxLatencies {
     messages: usize,
 }
 
-/// Asks at `home`, else at the next node that is open, until there is an answer.
+/// Sends a request to the preferred node or the next available one, retrying until it succeeds.
 async fn call_with_failover<T>(
     endpoints: &Endpoints,
     preferred: usize,
@@ -53,7 +55,7 @@ async fn call_with_failover<T>(
             let endpoints = endpoints.lock();
             let mut open =
                 (0..NODES).filter_map(|step| endpoints[(preferred + step) % NODES].clone());
-            open.next().expect("two nodes are always there")
+            open.next().expect("at most one node is down at a time")
         };
         match request(endpoint).await {
             Ok(response) => {
@@ -62,11 +64,12 @@ async fn call_with_failover<T>(
             }
             Err(error) => assert!(error.is_retryable(), "{error}"),
         }
-        assert!(started.elapsed() < MAX_LATENCY * 60, "no answer at all");
+        assert!(started.elapsed() < MAX_LATENCY * 60, "the request did not succeed within 60 s");
     }
 }
 
-/// Sends, receives and acknowledges one message after the other; each comes once, in its turn.
+/// Sends, receives and acknowledges messages one at a time, and checks that each arrives once and
+/// in order.
 async fn run_traffic(
     endpoints: Endpoints,
     preferred: usize,
@@ -85,7 +88,7 @@ async fn run_traffic(
             call_with_failover(&endpoints, preferred, &mut latencies.receive, async |relay| {
                 relay.receive(&bob.id, fetch, deadline()).await
             });
-        assert_eq!(ids(&pending.await), [id.as_str()], "this one and no other");
+        assert_eq!(ids(&pending.await), [id.as_str()], "only the latest message should be pending");
         call_with_failover(&endpoints, preferred, &mut latencies.acknowledge, async |relay| {
             relay.acknowledge(&bob.id, vec![by_id(&id)], deadline()).await
         })
@@ -96,15 +99,16 @@ async fn run_traffic(
     latencies
 }
 
-/// Restarts one node after the other.
+/// Drains and restarts each node in turn.
 async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
     for node in 0..NODES {
         tokio::time::sleep(RESTART_INTERVAL).await;
-        // Its clients are served while its leaderships leave; then they go, and it ends.
+        // The node serves its clients while it transfers its leaderships. Then the clients leave
+        // and the node stops.
         cluster.node(node).drain(Duration::from_secs(5)).await;
-        let endpoint = endpoints.lock()[node].take().expect("it was open");
-        // What is under way is answered before a process ends its clients' port.
-        eventually("requests end", || Arc::strong_count(&endpoint) == 1).await;
+        let endpoint = endpoints.lock()[node].take().expect("the node's endpoint should be open");
+        // A real node completes requests in flight before it closes its client port.
+        eventually("the requests in flight complete", || Arc::strong_count(&endpoint) == 1).await;
         drop(endpoint);
         cluster.stop(node).await;
         cluster.start_node(node).await;
@@ -115,7 +119,7 @@ async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
 }
 
 #[test]
-#[ignore = "takes a minute or more: .ci/night runs it"]
+#[ignore = "takes over a minute; run by .ci/night"]
 fn sim_rolling_restart_keeps_latency_below_one_second() {
     simulate(36, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
@@ -134,7 +138,7 @@ fn sim_rolling_restart_keeps_latency_below_one_second() {
         };
         let (all, ()) = tokio::join!(join_all(pairs), rolling);
         for latencies in all {
-            // Simulated time knows no busy machine.
+            // The limit can be strict, because machine load does not affect simulated time.
             let max_latency = latencies.send.max(latencies.receive).max(latencies.acknowledge);
             assert!(max_latency < MAX_LATENCY, "{latencies:?}");
             assert!(latencies.messages > 300, "{latencies:?}");

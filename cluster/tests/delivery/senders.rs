@@ -1,4 +1,4 @@
-//! Who may write to whom, how much, and what senders learn of it.
+//! Tests for contact policies, per-sender quotas and message status queries.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -54,7 +54,7 @@ fn sim_contact_policy_controls_accepted_senders() {
             bob.change_contacts(&cluster, node, set_contact(&alice, Some(ContactState::Blocked)))
                 .await;
             assert_eq!(alice.send(&cluster, node, &bob, &id("blocked")).await, rejected);
-            // What was accepted stays so.
+            // Retrying a message that was accepted before the block still succeeds.
             alice.send(&cluster, node, &bob, &id("anybody")).await.unwrap();
             bob.change_contacts(&cluster, node, set_contact(&alice, None)).await;
             bob.change_contacts(&cluster, node, ContactChange::SetPolicy(AcceptPolicy::Listed))
@@ -84,14 +84,14 @@ fn sim_recipients_become_known_contacts_and_can_reply() {
             others.push(Device::register(&cluster, 0, &format!("friend-{node}")).await);
             others.push(Device::register(&cluster, 0, &format!("pen-friend-{node}")).await);
         }
-        // One that was there before, and knows nothing of it yet.
+        // This connection is opened before the policy changes.
         let connection = alice.connect(&cluster, 1, WINDOW).await;
         for node in 0..NODES {
             alice.authenticate(&cluster, node).await.unwrap();
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         alice.change_contacts(&cluster, 2, ContactChange::SetPolicy(AcceptPolicy::Contacted)).await;
-        // Its connections learn it when they subscribe again.
+        // Existing connections get the new policy when they resubscribe.
         tokio::time::sleep(Duration::from_millis(500)).await;
         for (number, other) in others.iter().enumerate() {
             let (node, rejected) = (number / 2, Err(RelayError::NotAccepted));
@@ -100,7 +100,7 @@ fn sim_recipients_become_known_contacts_and_can_reply() {
             if number % 2 == 0 {
                 message.auto_approves_contacts =
                     alice.authenticate(&cluster, node).await.unwrap().auto_approves_contacts;
-                assert!(message.auto_approves_contacts, "node {node} knows an older state");
+                assert!(message.auto_approves_contacts, "node {node} has a stale contact policy");
                 cluster.relay(node).send(message, deadline()).await.unwrap();
             } else {
                 connection.session.clone().send(message, deadline()).await.unwrap();
@@ -141,7 +141,7 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
         let call = async |node: usize| {
             let (sender, recipient) = (alice.id.clone(), bob.id.clone());
             let frame = EphemeralFrame { sender, recipient, payload: vec![7].into() };
-            // What nodes believe of a device is a second old at most.
+            // Nodes cache a device's presence for at most 1 s.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             cluster.relay(node).send_ephemeral(frame, deadline()).await.unwrap()
         };
@@ -156,13 +156,17 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
             connection.queue.take().iter().filter(|push| matches!(push, Push::Ephemeral(_))).count()
         };
         let mut received = 0;
-        eventually("calls arrive", || {
+        eventually("both forwarded frames arrive", || {
             received += calls();
             received == 2
         })
         .await;
         drop(connection);
-        assert_eq!(call(1).await, EphemeralOutcome::Unavailable, "friends may know");
+        assert_eq!(
+            call(1).await,
+            EphemeralOutcome::Unavailable,
+            "an approved sender should learn that the recipient is offline"
+        );
     });
 }
 
@@ -184,7 +188,7 @@ fn sim_sender_can_query_status_and_cancel_messages() {
                 assert_eq!(
                     bob.message_status(&cluster, node, &bob, id).await,
                     None,
-                    "it is not his"
+                    "only the sender should see a message's status"
                 );
             }
             let cancel_ref = alice.message_ref(&bob, &to_cancel);
@@ -194,9 +198,10 @@ fn sim_sender_can_query_status_and_cancel_messages() {
 
             let mut connection = bob.connect(&cluster, (node + 1) % NODES, WINDOW).await;
             let mut skipped = Vec::new();
-            eventually("the message comes, and that the other one does not", || {
+            eventually("the message and the cancellation notice arrive", || {
                 skipped.extend(connection.read());
-                // The number of the round before comes again: nothing behind it was acknowledged.
+                // The previous round's skip notice is repeated, because no later message was
+                // acknowledged.
                 connection.received.len() == 1 && skipped.len() == 1 + node.min(1)
             })
             .await;
@@ -251,10 +256,17 @@ fn sim_sender_shares_leave_mailbox_quota_for_others() {
                 sent_count += 1;
             }
             accepted += sent_count;
-            assert!(sent_count <= 23, "{sent_count} of 700 kB are more than 16 MiB");
+            assert!(
+                sent_count <= 23,
+                "one sender stored {sent_count} messages of 700 kB, more than its 16 MiB share"
+            );
         }
-        assert!((40..=47).contains(&accepted), "{accepted} of 700 kB, of half of 64 MiB");
-        // Who is known for longer gets in.
+        assert!(
+            (40..=47).contains(&accepted),
+            "new devices should fill half of the 64 MiB quota, but stored {accepted} messages \
+             of 700 kB"
+        );
+        // An established device can still send to the mailbox.
         let alice = Device::register(&cluster, 0, "alice").await;
         alice.send(&cluster, 1, &bob, "hello").await.unwrap();
     });
@@ -277,7 +289,8 @@ fn sim_id_collision_with_other_senders_does_not_suppress_message() {
         assert_eq!(connection.ids().last(), Some(&marked_id.as_str()));
         assert_eq!(connection.ids().iter().collect::<BTreeSet<_>>().len(), 13);
 
-        // Another leader, which offered nothing, knows what is meant, and so does alice.
+        // A new leader that never offered the message still resolves the suffixed id, and alice can
+        // query the original id.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         cluster.start_node(leader).await;

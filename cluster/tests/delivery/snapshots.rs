@@ -1,4 +1,5 @@
-//! Snapshots between nodes: they go on where they broke, stall nobody, and keep logs short.
+//! Tests that snapshot transfers resume after interruptions, do not stall writes, and keep the log
+//! short.
 
 use std::time::Duration;
 
@@ -15,18 +16,18 @@ use crate::{
     },
 };
 
-/// Entries of one shard: more than a leader keeps for a follower that is a little behind (1,000), and
-/// what it purges at a time (256).
+/// Number of log entries written to one shard. It exceeds the 1,000 that a leader keeps for a
+/// lagging follower plus the purge batch of 256.
 const ENTRIES: usize = 1_600;
-/// 1,600 of them are 6 MiB: twelve pieces of 512 KiB.
+/// Content size per message. 1,600 messages make 6 MiB, or 12 snapshot chunks of 512 KiB.
 const CONTENT_BYTES: usize = 4 * 1024;
 
-/// Snapshots after little, so that tests are short.
+/// Returns a configuration that takes a snapshot every 200 entries, to keep tests short.
 fn frequent_snapshots() -> CheckpointConfig {
     CheckpointConfig { snapshot_entries: 200, ..CheckpointConfig::default() }
 }
 
-/// Never by their number.
+/// Returns a configuration in which the entry count never triggers a snapshot.
 fn size_triggered_snapshots() -> CheckpointConfig {
     CheckpointConfig { snapshot_entries: u64::MAX, ..CheckpointConfig::default() }
 }
@@ -36,9 +37,9 @@ struct Fixture {
     bulk_faults: BulkLaneFaults,
     alice: Device,
     bob: Device,
-    /// Leads Bob's shard.
+    /// Index of the node that leads Bob's shard.
     leader: usize,
-    /// Was away while Bob's mailbox filled.
+    /// Index of the node that was down while Bob's mailbox filled.
     lagging: usize,
 }
 
@@ -49,7 +50,8 @@ fn numbered_message(alice: &Device, bob: &Device, number: usize) -> NewMessage {
 }
 
 impl Fixture {
-    /// A follower was away until its leader's log began after what it has.
+    /// Starts a cluster and keeps one follower down until the leader has purged entries that the
+    /// follower needs.
     async fn new(seed: u64) -> Self {
         let bulk_faults = BulkLaneFaults::default();
         let mut cluster = Cluster::start_with(seed, frequent_snapshots(), &bulk_faults).await;
@@ -63,14 +65,14 @@ impl Fixture {
             cluster.relay(leader).send(message, deadline()).await.unwrap();
         }
         let leader = cluster.wait_for_leader(&bob.id).await;
-        eventually("the log begins after what the follower has", || {
+        eventually("the leader has purged entries that the follower needs", || {
             cluster.log_range(leader, &bob.id).0 > 50
         })
         .await;
         Self { cluster, bulk_faults, alice, bob, leader, lagging }
     }
 
-    /// Waits until the follower holds what the leader holds.
+    /// Waits until the lagging follower has applied as much as the leader.
     async fn wait_for_catch_up(&self) {
         let applied = |index: usize| self.cluster.applied_index(index, &self.bob.id);
         eventually("the follower catches up", || applied(self.lagging) >= applied(self.leader))
@@ -84,14 +86,15 @@ fn sim_interrupted_snapshot_transfer_resumes() {
         let mut fixture = Fixture::new(seed).await;
         fixture.bulk_faults.fail_after(5);
         fixture.cluster.start_node(fixture.lagging).await;
-        eventually("the stream breaks", || fixture.bulk_faults.lost() >= 3).await;
+        eventually("the snapshot transfer is interrupted", || fixture.bulk_faults.lost() >= 3)
+            .await;
         let (before, _) = fixture.bulk_faults.chunks();
-        assert!(before > 0, "some pieces had arrived");
+        assert!(before > 0, "some chunks should arrive before the interruption");
         fixture.bulk_faults.heal();
         fixture.wait_for_catch_up().await;
         let (total, distinct) = fixture.bulk_faults.chunks();
-        assert!(distinct > before, "more than one connection carried it");
-        assert_eq!(total, distinct, "no piece came twice");
+        assert!(distinct > before, "more chunks should arrive after the interruption");
+        assert_eq!(total, distinct, "no chunk should be sent twice");
     });
 }
 
@@ -101,7 +104,8 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
         let mut fixture = Fixture::new(seed).await;
         fixture.bulk_faults.fail_after(5);
         fixture.cluster.start_node(fixture.lagging).await;
-        eventually("the stream breaks", || fixture.bulk_faults.lost() >= 1).await;
+        eventually("the snapshot transfer is interrupted", || fixture.bulk_faults.lost() >= 1)
+            .await;
         fixture.cluster.crash(fixture.lagging);
         fixture.bulk_faults.heal();
         fixture.cluster.start_node(fixture.lagging).await;
@@ -113,7 +117,7 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
 fn sim_slow_snapshot_transfer_does_not_stall_writes() {
     simulate(43, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
-        // Ten pieces and more take minutes.
+        // With this delay, a transfer of 10 or more chunks takes minutes.
         fixture.bulk_faults.set_delay(Duration::from_secs(15));
         let term = fixture.cluster.term(fixture.leader, &fixture.bob.id);
         fixture.cluster.start_node(fixture.lagging).await;
@@ -123,7 +127,10 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
         while fixture.cluster.applied_index(fixture.lagging, &fixture.bob.id)
             < fixture.cluster.applied_index(fixture.leader, &fixture.bob.id)
         {
-            assert!(started.elapsed() < Duration::from_secs(1200), "it never arrives");
+            assert!(
+                started.elapsed() < Duration::from_secs(1200),
+                "timed out waiting for the follower to catch up"
+            );
             let sent_at = Instant::now();
             let message = numbered_message(&fixture.alice, &fixture.bob, number);
             fixture.cluster.relay(fixture.leader).send(message, deadline()).await.unwrap();
@@ -133,11 +140,11 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
         }
         assert!(
             started.elapsed() > Duration::from_secs(60),
-            "it did trickle: {:?}",
+            "the transfer should take over 60 s, but took {:?}",
             started.elapsed()
         );
         assert!(max_latency < Duration::from_secs(1), "{max_latency:?}");
-        // Nobody took the leader for dead: not one election.
+        // The term is unchanged, so the slow transfer caused no election.
         assert_eq!(fixture.cluster.term(fixture.leader, &fixture.bob.id), term);
     });
 }
@@ -146,7 +153,7 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
 fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
     simulate(44, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();
-        // By bytes alone: what is live is one message.
+        // Only the log size triggers snapshots. The live data is a single message.
         let by_bytes =
             CheckpointConfig { snapshot_log_bytes: 256 * 1024, ..size_triggered_snapshots() };
         let mut cluster = Cluster::start_with(seed, by_bytes, &bulk_faults).await;
@@ -165,16 +172,20 @@ fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
             let (first, last) = cluster.log_range(leader, &bob.id);
             max_log_length = max_log_length.max(last - first);
         }
-        // The shard's share of what is kept for followers, some 50 KiB in twelve messages, and what comes
-        // while a snapshot is due and made.
-        assert!(max_log_length < 500, "{max_log_length} of {} entries", 6 * ENTRIES);
+        // The log holds the shard's share of entries kept for followers (about 50 KiB, or 12
+        // messages), plus those written while a snapshot is pending.
+        assert!(
+            max_log_length < 500,
+            "the log grew to {max_log_length} of {} entries",
+            6 * ENTRIES
+        );
         assert_eq!(bob.receive(&cluster, leader, Duration::ZERO).await.len(), 1);
     });
 }
 
 #[test]
 fn sim_log_stays_short_across_restarts() {
-    /// Of a process: 160 KiB, too little for a snapshot.
+    /// Messages sent between restarts: 160 KiB, too little to trigger a snapshot.
     const MESSAGES_PER_RESTART: usize = 40;
     const RESTARTS: usize = 12;
     simulate(46, |seed| async move {
@@ -199,7 +210,7 @@ fn sim_log_stays_short_across_restarts() {
                 bob.acknowledge(&cluster, leader, &ids).await as usize,
                 MESSAGES_PER_RESTART
             );
-            // Time for a snapshot, where one is due.
+            // Allow time for a snapshot if one is due.
             tokio::time::sleep(Duration::from_secs(5)).await;
             for node in 0..NODES {
                 cluster.stop(node).await;
@@ -211,13 +222,14 @@ fn sim_log_stays_short_across_restarts() {
         let (first, last) = cluster.log_range(leader, &bob.id);
         assert!(
             last - first < 4 * MESSAGES_PER_RESTART as u64,
-            "{} of {last} entries",
+            "the log still holds {} of {last} entries",
             last - first
         );
     });
 }
 
-/// Devices in two shards that one node leads.
+/// Registers two devices in different shards with the same leader, and returns them and the
+/// leader's index.
 async fn register_devices_with_same_leader(cluster: &Cluster) -> (Device, Device, usize) {
     let mut candidates: Vec<(Device, usize)> = Vec::new();
     for number in 0..50 {
@@ -232,14 +244,14 @@ async fn register_devices_with_same_leader(cluster: &Cluster) -> (Device, Device
         }
         candidates.push((device, leader));
     }
-    panic!("four shards on three nodes: one of them leads two");
+    panic!("with 4 shards on 3 nodes, one node must lead 2 shards");
 }
 
 #[test]
 fn sim_entry_count_triggers_snapshots_and_transfers_are_serialized() {
     simulate(45, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();
-        // Some 100 bytes an entry: only their number can be too large.
+        // Entries are only about 100 bytes, so only their count can trigger a snapshot.
         let mut cluster = Cluster::start_with(seed, frequent_snapshots(), &bulk_faults).await;
         let (first, second, leader) = register_devices_with_same_leader(&cluster).await;
         let lagging = (leader + 1) % NODES;
@@ -252,7 +264,7 @@ fn sim_entry_count_triggers_snapshots_and_transfers_are_serialized() {
         }
         for mailbox in mailboxes {
             let is_purged = || cluster.log_range(leader, &mailbox.id).0 > 50;
-            eventually("the log begins after what the follower has", is_purged).await;
+            eventually("the leader has purged entries that the follower needs", is_purged).await;
         }
         bulk_faults.set_delay(Duration::from_secs(1));
         cluster.start_node(lagging).await;

@@ -1,4 +1,4 @@
-//! A message that is followed has one trace, whichever nodes have to do with it.
+//! Checks that a sampled message has a single trace across all nodes that handle it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// What each node told.
+/// Collects the spans that each node records.
 #[derive(Default)]
 pub(crate) struct SpanRecorder(Mutex<Vec<(usize, Span)>>);
 
@@ -31,12 +31,12 @@ impl TraceSink for NodeSink {
 }
 
 impl SpanRecorder {
-    /// Follows that share of all messages on a node.
+    /// Returns a tracer for `node` that samples the fraction `ratio` of all messages.
     pub(crate) fn tracer(self: &Arc<Self>, node: usize, ratio: f64) -> Tracer {
         Tracer::new(ratio, Arc::new(NodeSink(node, Arc::clone(self))))
     }
 
-    /// By message: what was told, and by which node.
+    /// Returns the recorded stages and their nodes, by trace id.
     fn traces(&self) -> BTreeMap<u128, Vec<(TraceStage, usize)>> {
         let mut traces = BTreeMap::<_, Vec<_>>::new();
         for (node, span) in &*self.0.lock() {
@@ -73,11 +73,11 @@ fn sim_message_has_one_trace_across_all_nodes() {
         let leader = cluster.wait_for_leader(&bob.id).await;
         let mut expected =
             vec![(TraceStage::Accept, 0), (TraceStage::Duplicate, 1), (TraceStage::Store, leader)];
-        // Its leader was asked twice; the second time it was there already.
+        // The duplicate send also reached the leader, so the store stage appears twice.
         expected.push((TraceStage::Store, leader));
         expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
         expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);
-        eventually("all of its way is told", || {
+        eventually("all stages of the trace are recorded", || {
             recorder.traces().into_values().collect::<Vec<_>>() == [expected.clone()]
         })
         .await;
@@ -86,7 +86,7 @@ fn sim_message_has_one_trace_across_all_nodes() {
         assert!(duration(TraceStage::Accept) >= duration(TraceStage::Store), "{spans:?}");
         assert!(
             duration(TraceStage::Disk) >= Duration::from_micros(500),
-            "a sync takes that long: {spans:?}"
+            "the disk stage should include the 500 µs sync: {spans:?}"
         );
         let strings = spans.iter().flat_map(|(_, span)| &span.attributes);
         let strings = strings.filter_map(|(_, fact)| match fact {
@@ -94,7 +94,11 @@ fn sim_message_has_one_trace_across_all_nodes() {
             AttributeValue::Number(_) => None,
         });
         let strings: BTreeSet<&str> = strings.collect();
-        assert_eq!(strings.len(), 2, "two pseudonyms, and nothing of anybody: {strings:?}");
+        assert_eq!(
+            strings.len(),
+            2,
+            "spans should contain only two pseudonyms and no identifying text: {strings:?}"
+        );
         assert!(strings.iter().all(|string| string.len() == 16), "{strings:?}");
     });
 }
@@ -110,7 +114,11 @@ fn sim_all_nodes_sample_same_messages() {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         let traces = recorder.traces();
-        assert!((10..45).contains(&traces.len()), "{} of 100", traces.len());
+        assert!(
+            (10..45).contains(&traces.len()),
+            "expected about 25 of 100 messages to be sampled, got {}",
+            traces.len()
+        );
         let parts = |parts: &Vec<(TraceStage, usize)>| {
             parts.iter().map(|(part, _)| *part).collect::<Vec<_>>()
         };

@@ -1,4 +1,4 @@
-//! A bulk connection that a test slows down and breaks.
+//! Fault injection that delays or interrupts requests on the bulk lane.
 
 use std::{
     collections::BTreeMap,
@@ -17,20 +17,20 @@ use tokio::time::Instant;
 #[derive(Default)]
 struct State {
     delay: Duration,
-    /// So many calls more succeed, then all are lost until that changes.
+    /// Number of requests that still succeed. All later requests fail until this is reset.
     fail_after: Option<usize>,
     delivered: Vec<(usize, u64)>,
-    /// Calls under way of each node, and the most there were.
+    /// Number of requests in flight from each node.
     in_flight: BTreeMap<NodeId, usize>,
     max_in_flight: usize,
     lost: usize,
 }
 
-/// What becomes of calls on the bulk lane, for all nodes of a cluster.
+/// Faults and statistics of the bulk lane, shared by all nodes of a cluster.
 #[derive(Clone, Default)]
 pub(crate) struct BulkLaneFaults(Arc<Mutex<State>>);
 
-/// Enough of a call to see a repetition: its length and a hash.
+/// Returns the length and hash of a request, which are enough to detect duplicates.
 fn digest(bytes: &[u8]) -> (usize, u64) {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);
@@ -38,12 +38,12 @@ fn digest(bytes: &[u8]) -> (usize, u64) {
 }
 
 impl BulkLaneFaults {
-    /// Each call takes this much longer.
+    /// Adds `delay` to every bulk request.
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.0.lock().delay = delay;
     }
 
-    /// The connection breaks after so many calls, until it is mended.
+    /// Fails all bulk requests after the next `calls`, until `heal` is called.
     pub(crate) fn fail_after(&self, calls: usize) {
         self.0.lock().fail_after = Some(calls);
     }
@@ -52,12 +52,12 @@ impl BulkLaneFaults {
         self.0.lock().fail_after = None;
     }
 
-    /// Calls that were lost.
+    /// Returns the number of requests that were failed on purpose.
     pub(crate) fn lost(&self) -> usize {
         self.0.lock().lost
     }
 
-    /// Large calls that arrived: pieces of snapshots. How many, and how many different ones.
+    /// Returns the total and distinct number of delivered snapshot chunks (requests over 64 KiB).
     pub(crate) fn chunks(&self) -> (usize, usize) {
         let state = self.0.lock();
         let mut chunks: Vec<_> =
@@ -68,7 +68,7 @@ impl BulkLaneFaults {
         (total, chunks.len())
     }
 
-    /// The most calls that one node had under way at a time.
+    /// Returns the highest number of concurrent bulk requests from any one node.
     pub(crate) fn max_in_flight(&self) -> usize {
         self.0.lock().max_in_flight
     }
@@ -97,13 +97,13 @@ impl BulkLaneFaults {
         }
     }
 
-    /// A node's network with this bulk lane.
+    /// Wraps a node's network so that these faults apply to its bulk lane.
     pub(crate) fn wrap(&self, inner: Arc<SimNetwork>) -> Arc<dyn Network> {
         Arc::new(FaultyNetwork { inner, faults: self.clone() })
     }
 }
 
-/// A call that is under way until this is dropped.
+/// Counts a request as in flight until dropped.
 struct InFlightGuard {
     faults: BulkLaneFaults,
     node: NodeId,

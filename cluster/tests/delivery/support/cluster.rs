@@ -1,4 +1,4 @@
-//! The simulated cluster.
+//! A simulated three-node cluster with in-memory disks and network.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ use crate::{
 
 pub(crate) const NODES: usize = 3;
 const SHARDS: u16 = 4;
-/// How long anything may take before a test fails, in simulated time.
+/// Maximum simulated time for any wait before the test fails.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct SimClock(Instant);
@@ -54,7 +54,7 @@ struct RunningNode {
     sync_task: JoinHandle<()>,
 }
 
-/// Three nodes.
+/// A cluster of three simulated nodes.
 pub(crate) struct Cluster {
     seed: u64,
     origin: Instant,
@@ -63,13 +63,13 @@ pub(crate) struct Cluster {
     running: Vec<Option<RunningNode>>,
     checkpoint: CheckpointConfig,
     bulk_faults: BulkLaneFaults,
-    /// What each node's process announces from its next start on.
+    /// Feature bits that each node announces from its next start.
     pub(crate) features: Vec<u64>,
-    /// How much is free on each node's disk.
+    /// Simulated free space of each node's disk.
     pub(crate) disk_space: Vec<Arc<FakeDiskSpace>>,
-    /// How long a read of the log takes on a node that is started.
+    /// Delay added to each log read on nodes started from now on.
     pub(crate) log_read_delay: Duration,
-    /// Which share of messages is followed on nodes that are started, and who is told.
+    /// Sampling ratio and span recorder for nodes started from now on.
     pub(crate) tracing: Option<(f64, Arc<SpanRecorder>)>,
 }
 
@@ -81,22 +81,25 @@ pub(crate) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
-/// Waits until `condition` holds.
+/// Polls until `condition` holds, and panics after `TEST_TIMEOUT`.
 pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let wait_deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < wait_deadline, "{description}: not within {TEST_TIMEOUT:?}");
+        assert!(
+            Instant::now() < wait_deadline,
+            "timed out after {TEST_TIMEOUT:?} waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 impl Cluster {
-    /// A cluster that is ready.
+    /// Starts a cluster and waits until all nodes are ready.
     pub(crate) async fn start(seed: u64) -> Self {
         Self::start_with(seed, CheckpointConfig::default(), &BulkLaneFaults::default()).await
     }
 
-    /// As [`Self::start`], with its own times for snapshots and a bulk lane to interfere with.
+    /// Starts a cluster with custom checkpoint settings and bulk lane faults.
     pub(crate) async fn start_with(
         seed: u64,
         checkpoint: CheckpointConfig,
@@ -105,7 +108,8 @@ impl Cluster {
         Self::start_with_features(seed, checkpoint, bulk_faults, 0).await
     }
 
-    /// As [`Self::start`], of nodes that announce all features: the cluster switches them on.
+    /// Starts a cluster whose nodes announce all features, and waits until the features are
+    /// enabled.
     pub(crate) async fn start_with_all_features(seed: u64) -> Self {
         let checkpoint = CheckpointConfig::default();
         let cluster = Self::start_with_features(
@@ -115,7 +119,7 @@ impl Cluster {
             SUPPORTED_FEATURES,
         )
         .await;
-        eventually("the features are on", || {
+        eventually("all features are enabled", || {
             let features_of = |running: &RunningNode| {
                 running.node.topology().map(|features_of| features_of.features)
             };
@@ -160,7 +164,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node on its disk.
+    /// Starts a node on its existing simulated disks.
     pub(crate) async fn start_node(&mut self, index: usize) {
         let (log_disk, state_disk, snapshot_disk, blob_disk) = &self.disks[index];
         let queued = Arc::new(Notify::new());
@@ -199,16 +203,20 @@ impl Cluster {
 
     pub(crate) async fn wait_until_ready(&self) {
         for running in self.running.iter().flatten() {
-            timeout(TEST_TIMEOUT, running.node.ready()).await.expect("a node gets ready").unwrap();
+            timeout(TEST_TIMEOUT, running.node.ready())
+                .await
+                .expect("the node should become ready before the timeout")
+                .unwrap();
         }
     }
 
-    /// How many pieces of blobs each node's disk has.
+    /// Returns the number of blob chunks on each node's disk.
     pub(crate) fn chunk_counts(&self) -> Vec<usize> {
         self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
     }
 
-    /// Puts a piece on a node's disk that nobody holds, of a blob that might have been taken until then.
+    /// Writes an unreferenced blob chunk to a node's disk, as left by an upload that expires at
+    /// `expires_ms`.
     pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
         let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);
@@ -226,83 +234,88 @@ impl Cluster {
         disk.files().into_keys().for_each(|key| disk.remove(key));
     }
 
-    /// Damages all pieces on a node's disk.
+    /// Corrupts every blob chunk on a node's disk.
     pub(crate) fn corrupt_chunks(&self, index: usize) {
         let disk = &self.disks[index].3;
         for (key, file) in disk.files() {
             let mut file = file.to_vec();
-            *file.last_mut().expect("a piece is not empty") ^= 1;
+            *file.last_mut().expect("chunk files are never empty") ^= 1;
             disk.overwrite(key, file.into());
         }
     }
 
-    /// Ends a node as `kill -9` would, with all that was not synced lost.
+    /// Crashes a node and discards its unsynced log writes.
     pub(crate) fn crash(&mut self, index: usize) {
-        let running = self.running[index].take().expect("it runs");
+        let running = self.running[index].take().expect("the node should be running");
         self.fabric.crash(id(index));
         running.log.crash(0);
         running.sync_task.abort();
         tokio::spawn(running.node.shutdown(Duration::ZERO));
     }
 
-    /// Stops a node in order.
+    /// Shuts a node down gracefully.
     pub(crate) async fn stop(&mut self, index: usize) {
-        let running = self.running[index].take().expect("it runs");
+        let running = self.running[index].take().expect("the node should be running");
         running.node.shutdown(Duration::from_secs(5)).await;
         running.sync_task.abort();
     }
 
-    /// The first and last index that a node's log holds of a device's shard.
+    /// Returns the first and last index in a node's log for the device's shard.
     pub(crate) fn log_range(&self, index: usize, device: &DeviceId) -> (u64, u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
-        let log = self.running[index].as_ref().expect("it runs").log.group(group);
+        let log =
+            self.running[index].as_ref().expect("the node should be running").log.group(group);
         let index = |position: Option<LogPosition>| position.map_or(0, |position| position.index);
         (index(log.purged) + 1, index(log.last))
     }
 
-    /// How far a node has applied a device's shard.
+    /// Returns a node's applied index for the device's shard.
     pub(crate) fn applied_index(&self, index: usize, device: &DeviceId) -> u64 {
-        let shards = self.running[index].as_ref().expect("it runs").node.shards();
+        let shards =
+            self.running[index].as_ref().expect("the node should be running").node.shards();
         shards.get(self.shard_of(device)).map_or(0, |shard| shard.applied_index())
     }
 
-    /// The term of a device's shard, as a node knows it.
+    /// Returns a node's current term for the device's shard.
     pub(crate) fn term(&self, index: usize, device: &DeviceId) -> u64 {
-        let shards = self.running[index].as_ref().expect("it runs").node.shards();
+        let shards =
+            self.running[index].as_ref().expect("the node should be running").node.shards();
         shards.get(self.shard_of(device)).map_or(0, |shard| shard.leadership().borrow().term)
     }
 
-    /// Where clients would reach a node.
+    /// Returns the WebSocket URL that a node advertises to clients.
     pub(crate) fn client_url(index: usize) -> String {
         format!("ws://n{index}/ws")
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
-        &self.running[index].as_ref().expect("it runs").node
+        &self.running[index].as_ref().expect("the node should be running").node
     }
 
-    /// How many shards some node takes `leader` for the leader of.
+    /// Returns the number of shard replicas, over all running nodes, that consider `leader` their
+    /// leader.
     pub(crate) fn count_led_by(&self, leader: NodeId) -> usize {
         let handles = self.running.iter().flatten().flat_map(|running| running.node.shards().all());
         handles.filter(|handle| handle.leadership().borrow().leader == Some(leader)).count()
     }
 
     pub(crate) fn relay(&self, index: usize) -> Arc<dyn Relay> {
-        self.running[index].as_ref().expect("it runs").node.relay()
+        self.running[index].as_ref().expect("the node should be running").node.relay()
     }
 
     pub(crate) fn shard_of(&self, device: &DeviceId) -> ShardId {
         let mut topologies =
             self.running.iter().flatten().filter_map(|running| running.node.topology());
-        let topology: Arc<Topology> = topologies.next().expect("the cluster is formed");
+        let topology: Arc<Topology> =
+            topologies.next().expect("the cluster should be bootstrapped");
         topology.shard_of(topology.key_hasher().mailbox(device).slot())
     }
 
-    /// Which node leads the device's mailbox.
+    /// Waits until the device's shard has a leader, and returns that node's index.
     pub(crate) async fn wait_for_leader(&self, device: &DeviceId) -> usize {
         let shard = self.shard_of(device);
         let mut leader = None;
-        eventually("a leader", || {
+        eventually("the shard has a leader", || {
             leader = (0..NODES).find(|index| {
                 let running = self.running[*index].as_ref();
                 let handle = running.and_then(|running| running.node.shards().get(shard));
@@ -315,7 +328,7 @@ impl Cluster {
     }
 }
 
-/// The disk: syncs what is queued after half a millisecond.
+/// Simulates a disk that syncs queued log writes after 0.5 ms.
 async fn run_log_sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
     loop {
         queued.notified().await;

@@ -1,4 +1,4 @@
-//! Devices: they register, send, and hold connections.
+//! Simulated devices that register, send messages and hold connections.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -13,14 +13,14 @@ use crate::support::cluster::{Cluster, deadline, eventually};
 
 pub(crate) const WINDOW: DeliveryWindow = DeliveryWindow { messages: 64, bytes: 1024 * 1024 };
 
-/// A registered device.
+/// A registered device and its API key.
 pub(crate) struct Device {
     pub(crate) id: DeviceId,
     pub(crate) key: ApiKey,
 }
 
 impl Device {
-    /// Registers at node `at`.
+    /// Registers a device through `node`.
     pub(crate) async fn register(cluster: &Cluster, node: usize, name: &str) -> Self {
         let id = DeviceId::new(name).unwrap();
         let registration = Registration {
@@ -40,7 +40,7 @@ impl Device {
         cluster.relay(node).authenticate(&self.key, deadline()).await
     }
 
-    /// Sends at node `at`; answers the number.
+    /// Sends a message through `node` and returns its sequence number.
     pub(crate) async fn send(
         &self,
         cluster: &Cluster,
@@ -68,7 +68,7 @@ impl Device {
         }
     }
 
-    /// Connects at node `at`.
+    /// Authenticates and opens a connection on `node`.
     pub(crate) async fn connect(
         &self,
         cluster: &Cluster,
@@ -82,17 +82,17 @@ impl Device {
         Connection { queue, session, received: Vec::new() }
     }
 
-    /// Connects at node `at`, whose leaders may be changing.
+    /// Opens a connection on `node`, retrying authentication while leaders change.
     pub(crate) async fn connect_with_retry(&self, cluster: &Cluster, node: usize) -> Connection {
         for _ in 0..10 {
             if self.authenticate(cluster, node).await.is_ok() {
                 return self.connect(cluster, node, WINDOW).await;
             }
         }
-        panic!("node {node} does not authenticate anybody");
+        panic!("authentication on node {node} failed 10 times");
     }
 
-    /// Reads over REST at node `at`.
+    /// Fetches pending messages through `node`, as a REST client does.
     pub(crate) async fn receive(
         &self,
         cluster: &Cluster,
@@ -104,7 +104,8 @@ impl Device {
         cluster.relay(node).receive(&self.id, fetch, request_deadline).await.unwrap()
     }
 
-    /// Acknowledges over REST at node `at`.
+    /// Acknowledges messages through `node`, as a REST client does, and returns how many were
+    /// acknowledged.
     pub(crate) async fn acknowledge(&self, cluster: &Cluster, node: usize, ids: &[&str]) -> u32 {
         let items = ids.iter().map(|id| by_id(id)).collect();
         cluster.relay(node).acknowledge(&self.id, items, deadline()).await.unwrap()
@@ -119,7 +120,7 @@ pub(crate) fn ids(messages: &[Message]) -> Vec<String> {
     messages.iter().map(|message| message.message_id.as_str().to_owned()).collect()
 }
 
-/// What was pushed to a connection.
+/// A bounded queue of the pushes sent to a connection.
 pub(crate) struct PushQueue {
     capacity: usize,
     supports_backpressure: bool,
@@ -131,7 +132,7 @@ impl PushQueue {
         Self { capacity, supports_backpressure: false, pushes: Mutex::default() }
     }
 
-    /// One that gets again what it has no room for.
+    /// Creates a queue whose rejected pushes are redelivered later.
     pub(crate) fn with_backpressure(capacity: usize) -> Self {
         Self { supports_backpressure: true, ..Self::new(capacity) }
     }
@@ -156,16 +157,17 @@ impl PushSink for PushQueue {
     }
 }
 
-/// A device's connection.
+/// A device's open session and its push queue.
 pub(crate) struct Connection {
     pub(crate) queue: Arc<PushQueue>,
     pub(crate) session: Arc<dyn Session>,
-    /// What it got, in order.
+    /// The messages received so far, in order.
     pub(crate) received: Vec<Arc<Message>>,
 }
 
 impl Connection {
-    /// Takes what was pushed, and writes the messages. Answers what else there was.
+    /// Drains the push queue and marks its messages as delivered. Returns all pushes that are not
+    /// messages.
     pub(crate) fn read(&mut self) -> Vec<Push> {
         let mut other = Vec::new();
         for push in self.queue.take() {
@@ -186,9 +188,9 @@ impl Connection {
         self.received.iter().map(|message| message.message_id.as_str()).collect()
     }
 
-    /// Reads until it got `count` messages.
+    /// Reads until `count` messages have arrived, and asserts that there are no more.
     pub(crate) async fn wait_for_messages(&mut self, count: usize) {
-        eventually("messages arrive", || {
+        eventually("the expected messages arrive", || {
             self.read();
             self.received.len() >= count
         })
@@ -196,7 +198,7 @@ impl Connection {
         assert_eq!(self.received.len(), count, "{:?}", self.ids());
     }
 
-    /// Reads until the connection is told to close.
+    /// Reads until the relay closes the connection, and returns the reason.
     pub(crate) async fn wait_for_close(&mut self) -> CloseReason {
         let mut reason = None;
         eventually("the connection is closed", || {

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Test helpers: a simulated cluster, simulated devices, and network and disk faults.
 
 pub(crate) mod bulk_faults;
 pub(crate) mod cluster;

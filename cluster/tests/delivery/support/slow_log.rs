@@ -1,4 +1,4 @@
-//! A log whose reads take their time, as they do on a disk that is busy.
+//! A log store with slow reads, as on a busy disk.
 
 use std::{ops::Range, pin::Pin, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use heliograph_storage::{
     WriteCallback,
 };
 
-/// A log of which each read takes `pause` of simulated time.
+/// Wraps a log and delays each read by `read_delay` of simulated time.
 pub(crate) struct SlowLog {
     pub(crate) log: Arc<MemoryLog>,
     pub(crate) read_delay: Duration,
