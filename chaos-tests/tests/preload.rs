@@ -1,7 +1,8 @@
-//! The library that makes disks fail does so: what is not synced is lost, what is synced is not, and
-//! errors come where and when they are asked for. The test starts its own binary as the process
-//! under the library.
-#![allow(clippy::unwrap_used, reason = "a process that fails is a failed test")]
+//! Tests for the `LD_PRELOAD` library that injects disk faults.
+//!
+//! A simulated power cut must lose only unsynced data, and errors must follow the fault rules. The
+//! tests run their own binary as a child process with the library loaded.
+#![allow(clippy::unwrap_used, reason = "a panic in the child process fails the test")]
 
 use std::{
     fs::{self, File},
@@ -16,10 +17,10 @@ use heliograph_chaos_tests::faults::{FaultyDisk, PowerCutReport, UnsyncedWrites,
 use rand::{SeedableRng as _, rngs::SmallRng};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Tells the process under the library what to do, and where.
+/// Environment variable that passes the data directory to the child process.
 const DIR_ENV: &str = "HELIOGRAPH_TEST_DIR";
 const STEP_ENV: &str = "HELIOGRAPH_TEST_PART";
-/// The very last write: so many sectors that hardly any cut leaves none or all of it.
+/// Size of the last write. It spans so many sectors that a power cut almost always tears it.
 const TORN_WRITE_BYTES: usize = 1 << 20;
 
 fn write_file(path: &Path, content: &str) -> File {
@@ -32,15 +33,16 @@ fn sync_dir(path: &Path) {
     File::open(path).unwrap().sync_all().unwrap();
 }
 
-/// Not a test of its own: the process under the library.
+/// Entry point of the child process. Does nothing when run as an ordinary test.
 #[test]
 fn child() {
     let (Ok(dir), Ok(step)) = (std::env::var(DIR_ENV), std::env::var(STEP_ENV)) else { return };
     let dir = Path::new(&dir);
     match step.as_str() {
         "writes" => run_writes(dir),
-        "goes on" => {
-            // What an earlier process wrote is still unsynced, and can still be synced.
+        "resumes" => {
+            // Data written by an earlier process is still unsynced, and a later process can sync
+            // it.
             File::open(dir.join("sub/left")).unwrap().sync_all().unwrap();
         }
         "fails" => assert_injected_errors(dir),
@@ -61,17 +63,17 @@ fn run_writes(dir: &Path) {
     write_file(&dir.join("sub/left"), "later");
     sync_dir(&dir.join("sub"));
     sync_dir(dir);
-    // Names after the last sync of their directory.
+    // These directory changes happen after the last directory sync.
     write_file(&dir.join("nameless"), "synced").sync_all().unwrap();
     fs::rename(dir.join("sub/synced"), dir.join("sub/renamed")).unwrap();
     fs::remove_file(dir.join("kept")).unwrap();
-    // A synced file with a part that is not, and one that was cut.
+    // Overwrite part of a synced file without syncing, and truncate another file with a sync.
     let file = File::options().write(true).open(dir.join("old")).unwrap();
     file.write_all_at(b"NEW", 0).unwrap();
     let file = File::options().write(true).open(dir.join("cut")).unwrap();
     file.set_len(1).unwrap();
     file.sync_all().unwrap();
-    // The very last write.
+    // The last write is the one that a power cut may tear.
     let file = File::options().write(true).open(dir.join("torn")).unwrap();
     file.write_all_at(&[b'x'; TORN_WRITE_BYTES], 0).unwrap();
 }
@@ -79,20 +81,28 @@ fn run_writes(dir: &Path) {
 fn assert_injected_errors(dir: &Path) {
     let file = File::create(dir.join("file")).unwrap();
     let result = fallocate(&file, FallocateFlags::empty(), 0, 1 << 20);
-    assert_eq!(result, Err(rustix::io::Errno::NOSPC), "rustix goes through the C library");
-    // The first write takes a part, the next one nothing; the third is past the rule.
+    assert_eq!(
+        result,
+        Err(rustix::io::Errno::NOSPC),
+        "the fault should be injected, because rustix calls the C library"
+    );
+    // The first write is partial, the second fails, and the third succeeds because the rule has
+    // expired.
     assert_eq!((&file).write(b"1234").unwrap(), 2);
     assert_eq!((&file).write(b"34").unwrap_err().kind(), ErrorKind::StorageFull);
     assert_eq!((&file).write(b"34").unwrap(), 2);
     assert_eq!(rustix::fs::statvfs(dir).unwrap().f_bavail, 0);
     let read_only = File::create(dir.join("sub/new")).unwrap_err();
     assert_eq!(read_only.kind(), ErrorKind::ReadOnlyFilesystem);
-    assert!(File::open(dir.join("sub/old")).is_ok(), "reading works");
+    assert!(
+        File::open(dir.join("sub/old")).is_ok(),
+        "reads should work on a read-only file system"
+    );
     let read_only = fs::rename(dir.join("sub/old"), dir.join("sub/other")).unwrap_err();
     assert_eq!(read_only.kind(), ErrorKind::ReadOnlyFilesystem);
 }
 
-/// Runs a part under the library.
+/// Runs one step in a child process with the fault library loaded.
 fn run_child(disk: &FaultyDisk, step: &str) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--exact", "child", "--nocapture"]).envs(disk.environment(7));
@@ -135,7 +145,8 @@ fn power_cut_preserves_only_synced_data() -> Result<()> {
     assert_content("old", Some("old"));
     assert_content("cut", Some("c"));
     assert_content("torn", Some(""));
-    // The library starts again on what is left.
+    // The power cut clears the shadow directory, so the library starts afresh from the surviving
+    // data.
     ensure!(fs::read_dir(&disk.shadow_dir)?.next().is_none());
     Ok(())
 }
@@ -145,13 +156,13 @@ fn unsynced_data_outlives_process_and_is_torn_or_preserved() -> Result<()> {
     let base = tempfile::tempdir()?;
     let torn = create_disk(base.path())?;
     run_child(&torn, "writes")?;
-    run_child(&torn, "goes on")?;
+    run_child(&torn, "resumes")?;
     let mut rng = SmallRng::seed_from_u64(3);
     let report = power_cut::simulate(&torn, UnsyncedWrites::Torn, &mut rng)?;
     let remaining = read_file(&torn, "torn").unwrap_or_default().len();
     ensure!(
         remaining > 0 && remaining < TORN_WRITE_BYTES && remaining.is_multiple_of(512),
-        "{remaining} bytes"
+        "expected a partial write of whole sectors, got {remaining} bytes"
     );
     ensure!(report.surviving_bytes == remaining as u64, "{report:?}");
     assert_eq!(read_file(&torn, "sub/left").as_deref(), Some("later"));
@@ -188,7 +199,7 @@ fn later_sync_does_not_restore_data_lost_by_failed_sync() -> Result<()> {
     disk.set_rules("sync lost EIO count=1")?;
     run_child(&disk, "loses")?;
     power_cut::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
-    // Its length may be known; its content is not there.
+    // The file's length may survive, but its content must be lost.
     let remaining = read_file(&disk, "lost").unwrap_or_default();
     ensure!(remaining.bytes().all(|byte| byte == 0), "{remaining}");
     Ok(())

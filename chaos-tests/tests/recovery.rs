@@ -1,10 +1,12 @@
-//! What it costs a node to come back after each kind of fault: how long, what it reads from its disk,
-//! what it is sent. Prints the table of `docs/guarantees.md`, and fails where a node that was away for a
-//! moment is seeded anew instead of being told what it missed, or one that lost something is not found out.
-//! It takes more than a minute, so that it runs with `-- --ignored` alone.
+//! Measures the time, disk reads and network traffic that a node needs to recover from each kind of
+//! fault.
 //!
-//! A program rather than a test of the harness: for the partition it goes into a network namespace
-//! of its own. Where the system refuses that, the partition is left out.
+//! Prints the table in `docs/guarantees.md`. Fails if a briefly absent node is re-seeded instead of
+//! catching up from the log, or if data loss goes undetected. The test takes over a minute, so it
+//! runs only with `-- --ignored`.
+//!
+//! The test has its own `main`, because the partition case needs a separate network namespace. That
+//! case is skipped if the system does not allow namespaces.
 
 mod support;
 
@@ -27,11 +29,11 @@ use serde_json::json;
 use support::read_metric;
 use tokio::time::Instant;
 
-/// The node that goes and comes back.
+/// The node that fails and recovers.
 const NODE: u16 = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const EXPECTATION: Expectation = Expectation::three_nodes(TIMEOUT, TIMEOUT);
-/// Next to nothing: what flows meanwhile is not to be taken for recovery.
+/// Minimal background traffic, so that it is not mistaken for recovery traffic.
 const WORKLOAD: WorkloadConfig = WorkloadConfig {
     mailboxes: 1,
     senders: 1,
@@ -39,21 +41,21 @@ const WORKLOAD: WorkloadConfig = WorkloadConfig {
     ..WorkloadConfig::light()
 };
 
-/// Counts replicas that were found damaged, each to begin anew.
+/// Metric that counts replicas found corrupt, each of which is re-seeded.
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 const MIB: u64 = 1 << 20;
-/// Of a message.
+/// Length of each message's Base64 content in bytes.
 const CONTENT_BYTES: u64 = 16 << 10;
-/// What is there before the first fault.
+/// Number of messages stored before the first fault.
 const STORED_MESSAGES: u64 = 24 * MIB / CONTENT_BYTES;
-/// What is sent while the node is away.
+/// Number of messages sent while the node is down.
 const MISSED_MESSAGES: u64 = 4 * MIB / CONTENT_BYTES;
-/// Over the shards.
+/// Number of mailboxes, which are spread over all shards.
 const MAILBOXES: usize = 64;
 const CONCURRENCY: usize = 16;
 
-/// As operators have it, but for segments of which a run fills several.
+/// Production-like storage settings, but with log segments so small that a run fills several.
 const SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "8MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
@@ -61,16 +63,16 @@ const SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__SNAPSHOT_LOG_SIZE", "256MiB"),
 ];
 
-/// What a node has read and been sent since its process began.
+/// A node's disk reads and network input since its process started.
 #[derive(Clone, Copy, Debug, Default)]
 struct IoStats {
-    /// From files.
+    /// Bytes read from files.
     read_bytes: u64,
-    /// On the lanes that carry Raft's log.
+    /// Bytes received on the lanes that carry the Raft log.
     log_bytes: u64,
-    /// On the bulk connection: snapshots.
+    /// Bytes received on the bulk connection, which carries snapshots.
     bulk_bytes: u64,
-    /// Snapshots it has installed.
+    /// Number of snapshots that the node has installed.
     snapshots_installed: u64,
 }
 
@@ -79,8 +81,10 @@ impl IoStats {
         const RECEIVED_BYTES_METRIC: &str = "heliograph_transport_received_bytes_total";
         const SNAPSHOTS_INSTALLED_METRIC: &str = "heliograph_storage_snapshots_installed_total";
         let io = fs::read_to_string(format!("/proc/{}/io", cluster.node(NODE)?.pid))?;
-        let read_bytes =
-            io.lines().find_map(|line| line.strip_prefix("rchar: ")).context("rchar")?;
+        let read_bytes = io
+            .lines()
+            .find_map(|line| line.strip_prefix("rchar: "))
+            .context("/proc/PID/io has no rchar field")?;
         let total_bytes = read_metric(cluster, NODE, RECEIVED_BYTES_METRIC, "").await? as u64;
         let bulk_bytes = read_metric(cluster, NODE, RECEIVED_BYTES_METRIC, "bulk").await? as u64;
         let snapshots_installed =
@@ -103,7 +107,7 @@ impl IoStats {
     }
 }
 
-/// Puts messages into mailboxes that nobody reads.
+/// Sends messages to mailboxes that are never read.
 struct MailboxFiller {
     devices: Vec<Device>,
     batch: u64,
@@ -116,14 +120,14 @@ impl MailboxFiller {
         for i in 0..CONCURRENCY {
             devices.push(register(&mut rest, &format!("filler-{i}"), TIMEOUT).await?);
         }
-        // For an id that nobody registered little waits.
+        // Register the recipients, because unregistered ids have a small mailbox quota.
         for i in 0..MAILBOXES {
             register(&mut rest, &format!("box-{i}"), TIMEOUT).await?;
         }
         Ok(Self { devices, batch: 0 })
     }
 
-    /// Sends so many messages, by the nodes that stay.
+    /// Sends `messages` messages through the two nodes that stay up.
     async fn fill(&mut self, cluster: &LocalCluster, messages: u64) -> Result<()> {
         self.batch += 1;
         let content = "A".repeat(CONTENT_BYTES as usize);
@@ -138,7 +142,7 @@ impl MailboxFiller {
                         "message_id": format!("m-{batch}-{i}"), "content": content});
                     let deadline = Instant::now() + TIMEOUT;
                     loop {
-                        // Leaders may be changing: the id makes it safe to ask again.
+                        // A leader change may fail the request. The message id makes a retry safe.
                         let reply = rest.post("/api/v1/messages/send", &body, TIMEOUT).await?;
                         if reply.status == StatusCode::ACCEPTED {
                             break;
@@ -153,21 +157,21 @@ impl MailboxFiller {
     }
 }
 
-/// How a node goes, and how it comes back.
+/// A fault and the action that recovers from it.
 struct Case {
     name: &'static str,
     faults: fn() -> Vec<Fault>,
     recovery: fn() -> Fault,
-    /// Whether it is another process afterwards, which counts from zero.
+    /// Whether recovery starts a new process, which resets the node's counters.
     restarts_process: bool,
     data_loss: DataLoss,
 }
 
-/// What is missing beside what was sent meanwhile.
+/// The amount of already stored data that a fault destroys on the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DataLoss {
     None,
-    /// What some replicas need.
+    /// Some of the node's replicas lose data.
     Partial,
     Total,
 }
@@ -202,7 +206,7 @@ const CASES: [Case; 5] = [
         data_loss: DataLoss::None,
     },
     Case {
-        name: "damaged log",
+        name: "corrupt log",
         faults: || vec![Fault::Stop { node: NODE }],
         recovery: restart,
         restarts_process: true,
@@ -217,18 +221,20 @@ const CASES: [Case; 5] = [
     },
 ];
 
-/// Needs a library under the process, which itself reads what is about to be written over: in a
-/// cluster of its own.
+/// The power loss case. It runs in a separate cluster, because the fault library reads data before
+/// it is overwritten and so inflates the read counts.
 const POWER_LOSS: Case = Case {
-    name: "power loss (the fault library reads, too)",
+    name: "power loss (includes reads by the fault library)",
     faults: || vec![Fault::PowerCut { nodes: vec![NODE], unsynced: UnsyncedWrites::Lost, seed: 1 }],
     recovery: restart,
     restarts_process: true,
     data_loss: DataLoss::None,
 };
 
-/// Overwrites a few bytes in the middle of the fullest segment of the stopped node's log, and takes
-/// its outline away: behind one the damage would be found by the scrub, some time after the start.
+/// Overwrites a few bytes in the middle of the stopped node's fullest log segment.
+///
+/// Also deletes the segment's outline file. Otherwise only a later scrub would find the corruption,
+/// not the startup check.
 fn corrupt_log(cluster: &LocalCluster) -> Result<()> {
     let mut fullest = None;
     for entry in fs::read_dir(cluster.node(NODE)?.data_dir.join("log"))? {
@@ -240,7 +246,7 @@ fn corrupt_log(cluster: &LocalCluster) -> Result<()> {
         let used = content.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         fullest = fullest.max(Some((used, path)));
     }
-    let (used, path) = fullest.context("a log has segments")?;
+    let (used, path) = fullest.context("the log directory has no segment files")?;
     fs::File::options().write(true).open(&path)?.write_all_at(b"damage", used as u64 / 2)?;
     match fs::remove_file(path.with_extension("outline")) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
@@ -256,7 +262,7 @@ async fn measure_recovery(
     for fault in (case.faults)() {
         scenario.inject(fault).await?;
     }
-    if case.name == "damaged log" {
+    if case.name == "corrupt log" {
         corrupt_log(&scenario.cluster)?;
     }
     filler.fill(&scenario.cluster, MISSED_MESSAGES).await?;
@@ -282,26 +288,29 @@ async fn measure_recovery(
     );
     match case.data_loss {
         DataLoss::None => {
-            ensure!(cost.snapshots_installed == 0, "it had all but the last: {cost:?}")
+            ensure!(
+                cost.snapshots_installed == 0,
+                "the node should catch up without a snapshot: {cost:?}"
+            )
         }
         DataLoss::Partial => {
             let corrupt_replicas =
                 read_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, "").await?;
-            ensure!(corrupt_replicas > 0.0, "the damage cost nothing");
+            ensure!(corrupt_replicas > 0.0, "the node should detect a corrupt replica");
         }
         DataLoss::Total => {
-            // Content comes as base64 and is kept as bytes.
+            // Content is sent as Base64 but stored as raw bytes.
             let stored = STORED_MESSAGES * CONTENT_BYTES * 3 / 4;
             ensure!(
                 cost.log_bytes + cost.bulk_bytes > stored,
-                "where does it have it from? {cost:?}"
+                "the replaced node should receive all stored data again: {cost:?}"
             );
         }
     }
     Ok(())
 }
 
-/// A cluster with messages, which is dealt with so, case by case.
+/// Starts a cluster, fills it with messages, and measures recovery for each case in turn.
 async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     let mut scenario = Scenario::start(options, WORKLOAD).await?;
@@ -315,21 +324,24 @@ async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
     let mut filler = filled.await.inspect_err(|_| scenario.cluster.keep_logs())?;
     for case in cases {
         if case.name == "partition" && !namespace::is_inside() {
-            eprintln!("no partition: it needs an own network namespace");
+            eprintln!("skipping the partition case: it needs a separate network namespace");
             continue;
         }
         let recovered = measure_recovery(&mut scenario, &mut filler, case).await.context(case.name);
         recovered.inspect_err(|_| scenario.cluster.keep_logs())?;
     }
     scenario.compare_replicas().await?;
-    // Of one message no verdict can be made but that it was not lost.
+    // The workload sends too few messages for the full history check, so check only for loss and
+    // rejections.
     let (_, report) = scenario.finish(&EXPECTATION).await?;
     ensure!(report.missing == 0 && report.rejections.is_empty(), "{report:?}");
     Ok(())
 }
 
 async fn run_all() -> Result<()> {
-    println!("| fault | ready after | caught up after | read from files | told | snapshots |");
+    println!(
+        "| fault | ready after | caught up after | read from files | log received | snapshots |"
+    );
     println!("|---|---|---|---|---|---|");
     run_cases(ClusterOptions::three_nodes("recovery"), &CASES).await?;
     run_cases(ClusterOptions::three_nodes_with_faulty_disks("recovery-power", 1), &[POWER_LOSS])
@@ -337,20 +349,20 @@ async fn run_all() -> Result<()> {
 }
 
 fn main() -> ExitCode {
-    // The words of the harness: a list, and names of other tests.
+    // Handle the standard test harness arguments: `--list` and filters that select other tests.
     let args: Vec<String> = std::env::args().skip(1).collect();
     let is_other_filter = |arg: &str| !arg.starts_with('-') && !"recovery".contains(arg);
     if args.iter().any(|arg| arg == "--list" || is_other_filter(arg)) {
         return ExitCode::SUCCESS;
     }
     if !args.iter().any(|arg| arg.ends_with("-ignored")) {
-        println!("test recovery ... ignored, takes a minute or more: .ci/night runs it");
+        println!("test recovery ... ignored, takes over a minute; run by .ci/night");
         return ExitCode::SUCCESS;
     }
     if let Err(reason) = namespace::enter() {
-        eprintln!("no own network namespace: {reason:#}");
+        eprintln!("cannot create a network namespace: {reason:#}");
     }
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime can be made");
+    let runtime = tokio::runtime::Runtime::new().expect("failed to start the Tokio runtime");
     match runtime.block_on(run_all()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -1,7 +1,7 @@
-//! Calls over a lane of a real connection: two nodes in one process, loopback, mutual TLS.
+//! Benchmarks RPCs over QUIC lanes between two nodes in one process, on loopback with mutual TLS.
 //!
-//! `cargo bench --bench lanes`; figures are in `docs/benchmarks.md`. Latencies
-//! and rates at more sizes: `cargo run --release --example calls`.
+//! Run with `cargo bench --bench lanes`. Results are in `docs/benchmarks.md`. For latency and
+//! throughput at more sizes, run `cargo run --release --example calls`.
 
 use heliograph_benches::pair;
 
@@ -15,17 +15,17 @@ use tokio::{runtime::Runtime, time::Instant};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// So many calls at once, until all are answered.
+/// Sends `count` concurrent requests and waits for all responses.
 async fn run_concurrent_calls(from: &QuicNetwork, to: NodeId, count: u32, request: &Bytes) {
     let deadline = Instant::now() + CALL_TIMEOUT;
     let call = |number| from.call(to, Lane::Shared(number), request.clone(), deadline);
     for response in join_all((0..count).map(call)).await {
-        response.expect("an answer");
+        response.expect("the request should succeed");
     }
 }
 
 fn lanes(criterion: &mut Criterion) {
-    let runtime = Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("failed to start the Tokio runtime");
     let (client, server) = runtime.block_on(pair::connect());
     let mut group = criterion.benchmark_group("lanes");
     for (count, bytes) in [(1, 64), (1, 1024), (128, 64), (128, 1024)] {

@@ -1,6 +1,8 @@
-//! Durable entries a second by batch size, beside what the disk itself can do in the same sitting.
+//! Benchmarks durable log appends per second by batch size, and the raw fsync rate of the same
+//! disk.
 //!
-//! `cargo bench --bench log`; `HELIOGRAPH_BENCH_DIR` names the disk to measure.
+//! Run with `cargo bench --bench log`. Set `HELIOGRAPH_BENCH_DIR` to a directory on the disk to
+//! measure.
 
 use std::{
     fs::File,
@@ -17,17 +19,17 @@ use heliograph_storage::{
 };
 use tempfile::TempDir;
 
-/// The size that the design's figures are given for.
+/// Size of each log entry. The design's performance figures assume 1 KiB entries.
 const ENTRY_BYTES: usize = 1024;
-/// Shards of a default cluster: each appends one batch and waits for it.
+/// Number of shards in a default cluster. Each shard appends one batch per round.
 const GROUPS: u32 = 16;
-/// Purging keeps the files of a long measurement few.
+/// Number of entries between log purges, which limit the number of files in a long run.
 const RETAINED_ENTRIES: u64 = 100_000;
 
 fn bench_dir() -> TempDir {
     let base = std::env::var_os("HELIOGRAPH_BENCH_DIR").unwrap_or_else(|| "target".into());
-    std::fs::create_dir_all(&base).expect("a directory to measure in");
-    TempDir::new_in(base).expect("a directory to measure in")
+    std::fs::create_dir_all(&base).expect("failed to create the benchmark directory");
+    TempDir::new_in(base).expect("failed to create the benchmark directory")
 }
 
 fn append(log: &dyn LogStore, group: GroupId, batch_size: u64, payload: &Bytes, callback: WriteCallback) {
@@ -37,20 +39,20 @@ fn append(log: &dyn LogStore, group: GroupId, batch_size: u64, payload: &Bytes, 
     log.append(group, entries.collect(), callback);
     if last > RETAINED_ENTRIES && last % RETAINED_ENTRIES < batch_size {
         let upto = LogPosition { term: 1, index: last - RETAINED_ENTRIES / 2 };
-        log.purge(group, upto, Box::new(|result| result.expect("the disk is sound")));
+        log.purge(group, upto, Box::new(|result| result.expect("failed to purge the log")));
     }
 }
 
-/// Each of `groups` appends a batch; waits until all are durable.
+/// Appends one batch to each of `groups` Raft groups and waits until all batches are durable.
 fn append_round(log: &dyn LogStore, groups: u32, batch_size: u64, payload: &Bytes) {
     let (sender, results) = mpsc::channel();
     for group in 0..groups {
         let sender = sender.clone();
-        let callback = Box::new(move |result| sender.send(result).expect("the bench waits"));
+        let callback = Box::new(move |result| sender.send(result).expect("the receiver lives until all appends complete"));
         append(log, GroupId(group), batch_size, payload, callback);
     }
     for _ in 0..groups {
-        results.recv().expect("an answer").expect("the disk is sound");
+        results.recv().expect("the log calls every append callback").expect("failed to append to the log");
     }
 }
 
@@ -61,7 +63,7 @@ fn segment_log(criterion: &mut Criterion) {
         for batch_size in [1u64, 16, 128, 1024] {
             let dir = bench_dir();
             let config = SegmentLogConfig::new(dir.path(), 1);
-            let (log, _) = SegmentLog::open(config).expect("it opens");
+            let (log, _) = SegmentLog::open(config).expect("failed to open the log");
             group.throughput(Throughput::Elements(batch_size * u64::from(groups)));
             group.bench_function(BenchmarkId::from_parameter(batch_size), |bencher| {
                 bencher.iter(|| append_round(&log, groups, batch_size, &payload));
@@ -70,7 +72,7 @@ fn segment_log(criterion: &mut Criterion) {
     }
 }
 
-/// The same work without a disk: what the log itself costs the caller.
+/// Benchmarks appends to the in-memory log, which shows the caller's overhead without disk I/O.
 fn memory_log(criterion: &mut Criterion) {
     let payload = Bytes::from(vec![7; ENTRY_BYTES]);
     let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| ())));
@@ -84,17 +86,18 @@ fn memory_log(criterion: &mut Criterion) {
     });
 }
 
-/// A write of one page into space set aside, and its sync: the floor of a single append.
+/// Benchmarks one page write and `fdatasync` on a preallocated file, the lower bound for a durable
+/// append.
 fn fdatasync(criterion: &mut Criterion) {
     let dir = bench_dir();
-    let file = File::create(dir.path().join("plain")).expect("a file");
-    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 1 << 30).expect("room");
-    file.sync_all().expect("a sync");
+    let file = File::create(dir.path().join("plain")).expect("failed to create the benchmark file");
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 1 << 30).expect("failed to preallocate the benchmark file");
+    file.sync_all().expect("failed to sync the benchmark file");
     let (page, mut offset) = (vec![7; 4096], 0);
     criterion.bench_function("plain_write_and_fdatasync", |bencher| {
         bencher.iter(|| {
-            file.write_all_at(&page, offset).expect("a write");
-            file.sync_data().expect("a sync");
+            file.write_all_at(&page, offset).expect("failed to write the benchmark file");
+            file.sync_data().expect("failed to sync the benchmark file");
             offset = (offset + 4096) % (1 << 30);
         });
     });

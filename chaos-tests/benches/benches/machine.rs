@@ -1,8 +1,9 @@
-//! How many messages a second the shard state machine takes in and lets go: decoding the batch,
-//! applying 128 enqueues, applying their acknowledgements, over rows as a replica holds them between two
-//! checkpoints, on one core.
+//! Benchmarks the message throughput of the shard state machine on one core.
 //!
-//! `cargo bench --bench machine`; figures are in `docs/benchmarks.md`.
+//! Each iteration decodes a batch, applies 128 enqueues, and applies their acknowledgments. The
+//! rows stay in memory, as they do on a replica between checkpoints.
+//!
+//! Run with `cargo bench --bench machine`. Results are in `docs/benchmarks.md`.
 
 use std::{hint::black_box, sync::Arc};
 
@@ -15,11 +16,11 @@ use heliograph_cluster::{
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use heliograph_storage::{GroupId, GroupState, MemoryStateDisk, MemoryStore};
 
-/// Commands of a batch: what gathers in some 8 ms at 15,000 a second.
+/// Commands per batch: about 8 ms of traffic at 15,000 messages per second.
 const BATCH_SIZE: usize = 128;
-/// Bytes of content: a short sealed text.
+/// Content size in bytes, typical of a short encrypted text message.
 const CONTENT_BYTES: usize = 512;
-/// Pending messages behind which the measured ones come.
+/// Number of messages already pending before the measurement starts.
 const BACKLOG: usize = 10_000;
 
 struct MessageGenerator {
@@ -55,8 +56,8 @@ impl MessageGenerator {
         Enqueue {
             receipt: None,
             mailbox: self.mailboxes[index],
-            sender: DeviceId::new("device-0123456789").expect("a valid id"),
-            message_id: MessageId::new(&id).expect("a valid id"),
+            sender: DeviceId::new("device-0123456789").expect("the id has a valid length and characters"),
+            message_id: MessageId::new(&id).expect("the id has a valid length and characters"),
             priority: Priority::Normal,
             ttl_ms: 30 * 24 * 3_600_000,
             fingerprint: u128::from_be_bytes(fingerprint),
@@ -71,17 +72,17 @@ impl MessageGenerator {
 }
 
 fn apply(machine: &mut ShardStateMachine, state: &GroupState, batch: &Bytes) -> Vec<Effect> {
-    let batch = CommandBatch::decode(batch).expect("what was encoded");
-    machine.apply(&mut state.write(), &batch).expect("memory does not fail").effects
+    let batch = CommandBatch::decode(batch).expect("an encoded batch can be decoded");
+    machine.apply(&mut state.write(), &batch).expect("the in-memory store cannot fail").effects
 }
 
-/// One acknowledgement for each message, as its device sends it.
+/// Builds a batch with one acknowledgment command per enqueued message.
 fn ack_batch(effects: &[Effect]) -> Bytes {
     let command = |effect: &Effect| match effect {
         Effect::Enqueued { mailbox, message: next_message, .. } => {
             Command::Acknowledge { mailbox: *mailbox, items: vec![(next_message.priority, next_message.seq)] }
         }
-        other => panic!("not an arrival: {other:?}"),
+        other => panic!("expected an Enqueued effect, got {other:?}"),
     };
     CommandBatch { time_ms: 0, commands: effects.iter().map(command).collect() }.encode()
 }
@@ -92,9 +93,9 @@ fn round_trip(criterion: &mut Criterion) {
     for mailboxes in [100, 10_000] {
         let mut generator = MessageGenerator::new(mailboxes);
         let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
-        let state = GroupState::open(store, GroupId(1)).expect("an empty store");
+        let state = GroupState::open(store, GroupId(1)).expect("failed to open the empty state store");
         let limits = ShardConfig::default();
-        let mut machine = ShardStateMachine::load(&state.read(), limits).expect("empty rows");
+        let mut machine = ShardStateMachine::load(&state.read(), limits).expect("failed to load the state machine from an empty store");
         for _ in 0..BACKLOG / BATCH_SIZE {
             apply(&mut machine, &state, &generator.next_batch());
         }
@@ -111,7 +112,7 @@ fn round_trip(criterion: &mut Criterion) {
         });
         group.bench_function(format!("decode/{mailboxes}-mailboxes"), |bencher| {
             let batch = generator.next_batch();
-            bencher.iter(|| black_box(CommandBatch::decode(&batch).expect("what was encoded")));
+            bencher.iter(|| black_box(CommandBatch::decode(&batch).expect("an encoded batch can be decoded")));
         });
     }
     group.finish();

@@ -1,5 +1,6 @@
-//! The state rows as a shard uses them: applying to the overlay, reading through it, checkpoints.
-//! Start-up, memory and churn with gigabytes are measured by `examples/state_measure.rs`.
+//! Benchmarks the state store as a shard uses it: memtable writes, reads and checkpoints.
+//!
+//! `examples/state_measure.rs` measures startup time, memory and churn with gigabytes of data.
 
 use std::{hint::black_box, sync::Arc};
 
@@ -13,9 +14,9 @@ const VALUE_BYTES: usize = 1024;
 
 fn open(dir: &tempfile::TempDir) -> GroupState {
     let opened = SledStore::open(&dir.path().join("state"), SledConfig::default());
-    let (store, _) = opened.expect("a new directory opens");
+    let (store, _) = opened.expect("failed to open the state store in a new directory");
     let store: Arc<dyn StateStore> = Arc::new(store);
-    GroupState::open(store, GroupId(1)).expect("an empty store opens")
+    GroupState::open(store, GroupId(1)).expect("failed to open the empty state store")
 }
 
 fn key(number: u64) -> Bytes {
@@ -26,15 +27,16 @@ fn key(number: u64) -> Bytes {
 }
 
 fn checkpoint(state: &GroupState) {
-    let frozen = state.write().freeze().expect("no other checkpoint runs");
-    state.commit(frozen).expect("the disk is sound");
+    let frozen = state.write().freeze().expect("no other checkpoint is in progress");
+    state.commit(frozen).expect("failed to commit the checkpoint");
 }
 
 fn temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary directory")
+    tempfile::tempdir().expect("failed to create a temporary directory")
 }
 
-/// A message accepted and acknowledged between two checkpoints.
+/// Benchmarks writing and deleting a row between two checkpoints, and reading from the memtable and
+/// from sled.
 fn memtable(criterion: &mut Criterion) {
     let dir = temp_dir();
     let state = open(&dir);

@@ -1,6 +1,6 @@
-//! The WebSocket path: what the codec and a whole connection cost, on one core.
+//! Benchmarks WebSocket frame decoding, encoding and masking on one core.
 //!
-//! `cargo bench --bench websocket`; figures are in `docs/benchmarks.md`.
+//! Run with `cargo bench --bench websocket`. Results are in `docs/benchmarks.md`.
 
 use std::hint::black_box;
 
@@ -9,12 +9,13 @@ use heliograph_websocket::codec::{
     Decoder, DecodeEvent, Flow, Opcode, EndpointRole, apply_mask, write_frame, write_masked_frame,
 };
 
-/// Frames in a buffer: what a socket holds after a few milliseconds of 128 in flight.
+/// Frames per buffer. A socket holds about this many after a few milliseconds with 128 messages in
+/// flight.
 const FRAMES: usize = 64;
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
-/// A `message` frame as a client sends it, with so many bytes of content.
+/// Returns the JSON of a client's `message` frame with `content_bytes` bytes of content.
 fn text(content_bytes: usize) -> String {
     let content = "A".repeat(content_bytes.div_ceil(3) * 4);
     format!(
@@ -40,7 +41,7 @@ fn decode(bytes: &mut [u8], chunk_size: usize) -> usize {
             }
             Flow::Continue
         });
-        result.expect("the frames are sound");
+        result.expect("the generated frames are valid");
     }
     decoded_bytes
 }
@@ -50,11 +51,11 @@ fn decoding(criterion: &mut Criterion) {
     for content_bytes in [256, 16 << 10] {
         let bytes = masked_frames(content_bytes);
         group.throughput(Throughput::Elements(FRAMES as u64));
-        // Whole frames in one read, and frames in the pieces that a full socket gives.
+        // Decode the frames once from a single read, and once from packet-sized reads.
         for (mode, chunk_size) in [("whole", bytes.len()), ("pieces", 1400)] {
             let name = BenchmarkId::new(mode, content_bytes);
             group.bench_function(name, |bencher| {
-                // Decoding unmasks in place.
+                // Decoding unmasks the buffer in place, so each iteration needs a fresh copy.
                 bencher.iter_batched(
                     || bytes.clone(),
                     |mut bytes| black_box(decode(&mut bytes, chunk_size)),

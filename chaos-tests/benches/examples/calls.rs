@@ -1,7 +1,7 @@
-//! Measures calls between two nodes in one process over loopback: latency of serial calls, and
-//! calls a second with 128 and 1,024 in flight.
+//! Measures RPCs between two nodes in one process over loopback: the latency of sequential
+//! requests, and throughput with 128 and 1,024 requests in flight.
 //!
-//! `cargo run --release --example calls`
+//! Run with `cargo run --release --example calls`.
 
 use heliograph_benches::pair;
 
@@ -24,9 +24,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("call: {0}")]
+    #[error("request failed: {0}")]
     Call(#[from] CallError),
-    #[error("a worker failed: {0}")]
+    #[error("worker task failed: {0}")]
     Worker(#[from] tokio::task::JoinError),
 }
 

@@ -1,4 +1,5 @@
-//! Measures the state store as a node uses it: filling, checkpoints, start-up, memory, churn.
+//! Measures the state store under a node's workload: bulk writes, checkpoints, startup time, memory
+//! and churn.
 //!
 //! ```text
 //! cargo run --release --example state_measure -- fill DIR MIB
@@ -8,9 +9,10 @@
 //! cargo run --release --example state_measure -- relay DIR MIB BYTES
 //! cargo run --release --example state_measure -- snapshot DIR
 //! ```
-//! Every command prints one line a figure; `open` in a process of its own shows what a node pays
-//! at its start. Rows are messages: 36-byte keys over 10,000 mailboxes, values of 1 KiB; those of
-//! `relay` have contents of `BYTES`.
+//!
+//! Each command prints one line per measurement. Running `open` in a new process shows a node's
+//! startup cost. Rows model messages, with 36-byte keys spread over 10,000 mailboxes and 1 KiB
+//! values. The `relay` command uses contents of `BYTES` bytes instead.
 
 use std::{env, fs, path::Path, process::ExitCode, sync::Arc, time::Duration, time::Instant};
 
@@ -23,7 +25,7 @@ use heliograph_storage::{
 const GROUPS: u32 = 16;
 const MAILBOXES: u64 = 10_000;
 const VALUE_BYTES: usize = 1024;
-/// The rows of one checkpoint while filling.
+/// Number of rows per checkpoint in the `fill` command.
 const CHECKPOINT_ROWS: u64 = 10_000;
 
 struct Node {
@@ -44,7 +46,7 @@ impl Node {
         let groups = (1..=GROUPS).map(|group| GroupState::open(store.clone(), GroupId(group)));
         let groups = groups.collect::<Result<_, _>>()?;
         println!("open: {open_report:?} in {:?}, {}", started.elapsed(), memory_usage());
-        // Incompressible, so that the disk cannot help.
+        // Use random bytes so that compression cannot affect the results.
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;
         let value = (0..VALUE_BYTES).map(|_| splitmix64(&mut random) as u8).collect();
         Ok(Self { store, groups, value })
@@ -60,7 +62,7 @@ impl Node {
         let state = &self.groups[group];
         let mut write = state.write();
         write.set_applied(Bytes::copy_from_slice(&applied.to_be_bytes()));
-        let frozen = write.freeze().expect("no other checkpoint runs");
+        let frozen = write.freeze().expect("no other checkpoint is in progress");
         drop(write);
         let started = now();
         state.commit(frozen)?;
@@ -68,7 +70,8 @@ impl Node {
     }
 }
 
-/// Slot, mailbox hash, kind, priority, number: as the relay's rows.
+/// Builds a key shaped like a message row's key: slot, mailbox hash, kind, priority and sequence
+/// number.
 fn key(number: u64) -> Bytes {
     let mut mailbox = number % MAILBOXES;
     let hash = splitmix64(&mut mailbox);
@@ -90,12 +93,12 @@ fn splitmix64(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-#[allow(clippy::disallowed_methods, reason = "this program measures time")]
+#[allow(clippy::disallowed_methods, reason = "this program measures real elapsed time")]
 fn now() -> Instant {
     Instant::now()
 }
 
-/// Resident memory of this process, now and at most.
+/// Returns the current and peak resident memory of this process as text.
 fn memory_usage() -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let field = |name| status.lines().find(|line: &&str| line.starts_with(name)).unwrap_or("?");
@@ -133,7 +136,7 @@ fn open(dir: &Path, cache_mib: u64) -> Result<(), Error> {
         found += usize::from(node.groups[group].read().get(&key(number))?.is_some());
     }
     let elapsed = started.elapsed() / 20_000;
-    println!("read: {elapsed:?} a random row, {found} of 20000 found, {}", memory_usage());
+    println!("read: {elapsed:?} per random row, {found} of 20000 found, {}", memory_usage());
     Ok(())
 }
 
@@ -145,20 +148,20 @@ fn checkpoint(dir: &Path) -> Result<(), Error> {
             node.put(0, number);
             number += 1;
         });
-        println!("checkpoint: overlay {} KiB", node.groups[0].memtable_bytes() >> 10);
+        println!("checkpoint: memtable {} KiB", node.groups[0].memtable_bytes() >> 10);
         let done = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| max_read_latency(&node, &done));
             let elapsed = node.checkpoint(0, number);
             done.store(true, std::sync::atomic::Ordering::Relaxed);
-            let max_latency = reader.join().expect("the reader does not panic");
+            let max_latency = reader.join().expect("the reader thread does not panic");
             println!("checkpoint: {rows} rows in {elapsed:?}, longest read {max_latency:?}, {}", memory_usage());
         });
     }
     Ok(())
 }
 
-/// The longest time one read of another group took until `done`.
+/// Reads from a second Raft group until `done` is set, and returns the highest read latency.
 fn max_read_latency(node: &Node, done: &std::sync::atomic::AtomicBool) -> Duration {
     let mut max_latency = Duration::ZERO;
     let mut random = 3;
@@ -170,7 +173,7 @@ fn max_read_latency(node: &Node, done: &std::sync::atomic::AtomicBool) -> Durati
     max_latency
 }
 
-/// Each round puts rows and deletes those of the round before: the live size stays the same.
+/// Writes new rows and deletes older ones in each round, so that the live data size stays constant.
 fn churn(dir: &Path, rounds: u64) -> Result<(), Error> {
     let node = Node::open(dir)?;
     let rows = 10_000;
@@ -192,8 +195,10 @@ fn churn(dir: &Path, rounds: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Messages to 1,000 mailboxes in turn, and each group's checkpoint whenever its overlay is full: the
-/// rows of the relay, none of them read or deleted.
+/// Writes the relay's rows for messages to 1,000 mailboxes in round-robin order, without reading or
+/// deleting any.
+///
+/// Each Raft group is checkpointed whenever its memtable is full.
 fn relay(dir: &Path, mib: u64, content_bytes: usize) -> Result<(), Error> {
     let node = Node::open(dir)?;
     let content = &node.value[..content_bytes.clamp(8, VALUE_BYTES)];
@@ -250,7 +255,7 @@ fn snapshot(dir: &Path) -> Result<(), Error> {
     let node = Node::open(dir)?;
     let snapshots = FileSnapshots::open(&dir.join("snapshots"))?;
     for (number, state) in node.groups.iter().enumerate().take(2) {
-        let frozen = state.write().freeze().expect("no checkpoint runs");
+        let frozen = state.write().freeze().expect("no other checkpoint is in progress");
         let started = now();
         let info = snapshots.write(state, frozen)?;
         println!("snapshot: {} MiB in {:?}, {}", info.bytes >> 20, started.elapsed(), memory_usage());
@@ -279,8 +284,8 @@ fn main() -> ExitCode {
         ["snapshot", dir] => snapshot(Path::new(dir)),
         _ => {
             eprintln!(
-                "fill DIR MIB | open DIR CACHE_MIB | checkpoint DIR | churn DIR ROUNDS | relay DIR MIB BYTES | \
-                 snapshot DIR"
+                "usage: state_measure fill DIR MIB | open DIR CACHE_MIB | checkpoint DIR | \
+                 churn DIR ROUNDS | relay DIR MIB BYTES | snapshot DIR"
             );
             return ExitCode::FAILURE;
         }

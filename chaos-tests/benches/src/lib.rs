@@ -1,3 +1,4 @@
-//! What the benchmarks share. `cargo bench --bench NAME` in this folder runs one of them.
+//! Shared helpers for the benchmarks. Run a benchmark with `cargo bench --bench NAME` in this
+//! directory.
 
 pub mod pair;

@@ -1,4 +1,4 @@
-//! Two nodes in one process, for measurements: loopback, mutual TLS.
+//! Connects two nodes in one process over loopback with mutual TLS, for transport benchmarks.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::{
 const CLUSTER_ID: [u8; 16] = *b"measured-cluster";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers with the request.
+/// A handler that returns each request as its response.
 #[derive(Default)]
 struct EchoHandler {
     connected: Notify,
@@ -43,12 +43,12 @@ impl Handler for EchoHandler {
 }
 
 fn identity(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Identity {
-    let key = KeyPair::generate().expect("a key");
-    let params = CertificateParams::new(vec![node_dns_name(node, CLUSTER_ID)]).expect("a name");
-    let certificate = params.signed_by(&key, issuer).expect("a certificate");
+    let key = KeyPair::generate().expect("failed to generate a key pair");
+    let params = CertificateParams::new(vec![node_dns_name(node, CLUSTER_ID)]).expect("node DNS names are valid");
+    let certificate = params.signed_by(&key, issuer).expect("failed to sign the node certificate");
     let (chain, key) = (certificate.pem(), key.serialize_pem());
     Identity::from_pem(chain.as_bytes(), key.as_bytes(), issuer.pem().as_bytes())
-        .expect("an identity")
+        .expect("the generated certificate and key are valid PEM")
 }
 
 fn bind(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Arc<QuicNetwork> {
@@ -61,15 +61,15 @@ fn bind(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Arc<QuicNet
         limits: QuicLimits::default(),
         capabilities: Capabilities::new(1, 0),
     };
-    QuicNetwork::bind(config).expect("loopback is there")
+    QuicNetwork::bind(config).expect("failed to bind a loopback port")
 }
 
-/// Two nodes that are connected, each of which answers with the request.
+/// Returns two connected nodes that echo every request.
 pub async fn connect() -> (Arc<QuicNetwork>, Arc<QuicNetwork>) {
-    let mut params = CertificateParams::new(Vec::new()).expect("no names");
+    let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().expect("a key");
-    let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
+    let key = KeyPair::generate().expect("failed to generate a key pair");
+    let issuer = CertifiedIssuer::self_signed(params, key).expect("failed to create the CA certificate");
     let (first, second) = (bind(&issuer, NodeId(1)), bind(&issuer, NodeId(2)));
     let handlers = [Arc::new(EchoHandler::default()), Arc::new(EchoHandler::default())];
     first.serve(Arc::clone(&handlers[0]) as _);
@@ -77,7 +77,7 @@ pub async fn connect() -> (Arc<QuicNetwork>, Arc<QuicNetwork>) {
     first.set_peers(vec![(NodeId(2), second.local_addr().to_string())]);
     second.set_peers(vec![(NodeId(1), first.local_addr().to_string())]);
     for handler in &handlers {
-        timeout(CONNECT_TIMEOUT, handler.connected.notified()).await.expect("they connect");
+        timeout(CONNECT_TIMEOUT, handler.connected.notified()).await.expect("the nodes should connect before the timeout");
     }
     (first, second)
 }

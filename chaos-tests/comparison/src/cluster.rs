@@ -1,4 +1,4 @@
-//! What the loops need of a system: a cluster of three nodes, publishers, consumers.
+//! Traits that each benchmarked system implements: a three-node cluster, publishers and consumers.
 
 use std::{future::Future, path::Path, pin::Pin, sync::Arc};
 
@@ -8,65 +8,66 @@ use tokio::task::JoinSet;
 
 use crate::stats::LoadStats;
 
-/// Nodes of each cluster, as many as there are replicas.
+/// Number of nodes in each cluster, which is also the replication factor.
 pub const NODES: usize = 3;
-/// How many messages are acknowledged at once at most, where a system can do several.
+/// Maximum number of messages per acknowledgment, for systems that support batching.
 pub const MAX_ACK_BATCH: usize = 64;
 
-/// The answer to a message: whether it was accepted. An error means that nobody knows.
+/// Resolves to `true` if a message was accepted and `false` if it was rejected. An error means that
+/// the outcome is unknown.
 pub type ConfirmFuture = Pin<Box<dyn Future<Output = Result<bool>> + Send>>;
 
-/// A connection that publishes.
+/// A connection that publishes messages.
 pub trait Publisher: Send + Sync + 'static {
-    /// Hands a message to the connection; the answer comes later. Messages that are handed over one
-    /// after another are sent in that order.
+    /// Queues a message and returns a future for its confirmation. Messages are sent in call order.
     fn send(&self, mailbox: u32, message: Bytes) -> impl Future<Output = Result<ConfirmFuture>> + Send;
 }
 
-/// Connections whose consumers read and acknowledge everything.
+/// Running consumers that read and acknowledge every message.
 pub struct Consumers<K> {
-    /// Each ends only with an error.
+    /// The consumer tasks, which run until they fail.
     pub tasks: JoinSet<Result<()>>,
-    /// What the tasks read from.
+    /// The connections that the consumer tasks read from.
     pub connections: K,
 }
 
-/// The cluster of a system under test. Its processes end with it.
+/// A cluster of the system under test. Dropping the cluster kills its processes.
 pub trait Cluster: Sized + Send + Sync + 'static {
-    /// A publishing connection.
+    /// The system's publishing connection type.
     type Publisher: Publisher;
 
-    /// The version that runs.
+    /// Returns the version of the running server.
     async fn version(&self) -> Result<String>;
 
-    /// The processes that nodes were started as.
+    /// Returns the process id of each running node.
     fn pids(&self) -> Vec<u32>;
 
-    /// Makes mailboxes 0 to `mailboxes`, replicated to all nodes, as far as they are not there yet.
+    /// Creates any missing mailboxes in `0..mailboxes`, replicated to all nodes.
     async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()>;
 
-    /// Connects a publisher to a node.
+    /// Opens a publishing connection to `node`.
     async fn connect_publisher(&self, node: usize) -> Result<Self::Publisher>;
 
-    /// How much each node leads (shards, queues or streams), as node `through` knows.
+    /// Returns how many shards, queues or streams each node leads, as reported by `via_node`.
     async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]>;
 
-    /// `kill -9` to a node.
+    /// Kills a node with `SIGKILL`.
     ///
     /// # Errors
-    /// When it does not end.
+    /// Returns an error if the node is not running or does not exit.
     fn kill(&mut self, node: usize) -> Result<()>;
 
-    /// Starts a killed node and waits until it serves and its replicas have caught up.
+    /// Restarts a killed node and waits until it is ready and its replicas have caught up.
     async fn restart(&mut self, node: usize) -> Result<()>;
 }
 
-/// A cluster whose mailboxes are read by this program.
+/// A cluster whose messages this program consumes itself, without an external load generator.
 pub trait ConsumableCluster: Cluster {
-    /// What consumers hold.
+    /// The connections that the consumers keep open.
     type Connections: Send;
 
-    /// Consumers of mailboxes 0 to `mailboxes`, which `senders` senders write to.
+    /// Starts consumers for mailboxes `0..mailboxes`, which receive messages from `senders`
+    /// publishers.
     async fn start_consumers(
         &self,
         mailboxes: u32,
@@ -74,18 +75,19 @@ pub trait ConsumableCluster: Cluster {
         stats: Arc<LoadStats>,
     ) -> Result<Consumers<Self::Connections>>;
 
-    /// Ends consumers in order: what they acknowledged is acknowledged.
+    /// Closes the consumer connections gracefully, so that all pending acknowledgments reach the
+    /// server.
     async fn stop_consumers(&self, connections: Self::Connections) -> Result<()>;
 
-    /// How many messages are still stored in those mailboxes.
+    /// Returns the number of messages still stored in mailboxes `0..mailboxes`.
     async fn stored_messages(&self, mailboxes: u32) -> Result<u64>;
 }
 
-/// What a cluster is started with.
+/// The directory and ports assigned to a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterEnv<'a> {
-    /// An empty directory of its own.
+    /// An empty directory for the cluster's configuration, data and logs.
     pub directory: &'a Path,
-    /// The first of 32 ports on loopback that are its own.
+    /// The first of 32 loopback ports reserved for the cluster.
     pub first_port: u16,
 }

@@ -1,4 +1,5 @@
-//! `kill -9` of the node that leads most, and how long until all mailboxes accept again.
+//! Measures failover time: kills the node with the most leaderships and waits until all mailboxes
+//! accept messages again.
 
 use std::time::Duration;
 
@@ -12,50 +13,50 @@ use tokio::{
 
 use crate::{message::MESSAGE_BYTES, cluster::{Cluster, NODES, Publisher}, results::FailoverResult, wait::with_timeout};
 
-/// Mailboxes that are watched: several of each shard or stream.
+/// Number of mailboxes to probe, enough for several per shard or stream.
 pub const MAILBOXES: u32 = 48;
-/// A message that is not answered is not waited for: another is sent, so that neither the system's
-/// nor the client's own time-outs are what is measured.
+/// Interval between probe messages. Probes do not wait for earlier responses, so server and client
+/// timeouts do not affect the measurement.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a mailbox may take to accept.
+/// Maximum time for a mailbox to accept messages again.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Kills nodes one after another, each once the one before is back and has caught up. Adds what each
-/// gave to `results`.
+/// Runs `kills` failover tests and appends each result to `results`. Each killed node restarts and
+/// catches up before the next test.
 ///
 /// # Errors
-/// When a mailbox does not accept at all any more, or a node does not come back.
+/// Returns an error if a mailbox does not accept messages in time or a node fails to restart.
 pub async fn run<C: Cluster>(
     cluster: &mut C,
     kills: u32,
     results: &mut Vec<FailoverResult>,
 ) -> Result<()> {
     for _ in 0..kills {
-        let leaders = with_timeout("who leads", cluster.leader_counts(0)).await?;
+        let leaders = with_timeout("leader counts", cluster.leader_counts(0)).await?;
         let victim = node_with_most_leaders(&leaders);
         let publishers = with_timeout("connections", connect_publishers(cluster, victim)).await?;
-        // Everybody's paths are warm, and every mailbox accepts.
+        // Warm up all connections and check that every mailbox accepts messages.
         let publishers = wait_until_all_accept(publishers, Instant::now()).await?.0;
         let start = Instant::now();
         tokio::task::block_in_place(|| cluster.kill(victim))?;
-        // The node is gone: what is sent from now on is accepted by others.
+        // The node has exited, so only the surviving nodes can accept these messages.
         let (_, max_downtime) = wait_until_all_accept(publishers, start).await?;
         results.push(FailoverResult {
             groups_led: leaders[victim],
             total_groups: leaders.iter().sum(),
             all_accept_ms: max_downtime.as_secs_f64() * 1000.0,
         });
-        with_timeout("the killed node's return", cluster.restart(victim)).await?;
+        with_timeout("the killed node to restart", cluster.restart(victim)).await?;
     }
     Ok(())
 }
 
-/// The node that leads most.
+/// Returns the index of the node that leads the most groups.
 fn node_with_most_leaders(leaders: &[u32; NODES]) -> usize {
     (0..NODES).max_by_key(|node| leaders[*node]).unwrap_or_default()
 }
 
-/// A publisher for each watched mailbox, at nodes that will stay.
+/// Connects one publisher per probed mailbox to the nodes that will not be killed.
 async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Vec<C::Publisher>> {
     let survivors: Vec<usize> = (0..NODES).filter(|node| *node != victim).collect();
     let mut publishers = Vec::new();
@@ -65,7 +66,8 @@ async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Ve
     Ok(publishers)
 }
 
-/// Sends to each mailbox until it accepts; the time from `began` until the last one did.
+/// Probes every mailbox until it accepts a message. Returns the publishers and the time from
+/// `start` until the last acceptance.
 async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant) -> Result<(Vec<P>, Duration)> {
     let mut tasks = JoinSet::new();
     for (mailbox, publisher) in (0..).zip(publishers) {
@@ -76,32 +78,32 @@ async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant)
     }
     let mut results = Vec::new();
     while let Some(joined) = tasks.join_next().await {
-        results.push(joined.context("a watcher failed")??);
+        results.push(joined.context("probe task failed")??);
     }
     results.sort_by_key(|(mailbox, ..)| *mailbox);
     let max_downtime = results.iter().map(|(.., downtime)| *downtime).max().unwrap_or_default();
     Ok((results.into_iter().map(|(_, publisher, _)| publisher).collect(), max_downtime))
 }
 
-/// Sends to a mailbox until it accepts; the time from `began` until then.
+/// Probes a mailbox until it accepts a message, and returns the time elapsed since `start`.
 async fn wait_until_accepts<P: Publisher>(publisher: &P, mailbox: u32, start: Instant) -> Result<Duration> {
     let mut responses = FuturesUnordered::new();
     let mut retry_timer = interval(RETRY_INTERVAL);
     retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            // An answer that is there counts before another message is sent.
+            // Process available responses before sending another probe.
             biased;
             Some(response) = responses.next() => {
-                // Refused or unknown: the next message tells.
+                // Ignore rejections and errors, because another probe follows.
                 if let Ok(true) = response {
                     return Ok(start.elapsed());
                 }
             }
             _ = retry_timer.tick() => {
-                ensure!(start.elapsed() < FAILOVER_TIMEOUT, "mailbox {mailbox} accepts nothing any more");
+                ensure!(start.elapsed() < FAILOVER_TIMEOUT, "timed out waiting for mailbox {mailbox} to accept a message");
                 let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
-                // A connection that takes nothing is an answer as bad as any.
+                // A blocked connection counts as a failed probe and must not stall the loop.
                 let sent = timeout(RETRY_INTERVAL, publisher.send(mailbox, message)).await;
                 if let Ok(Ok(response)) = sent {
                     responses.push(response);
@@ -118,7 +120,7 @@ mod tests {
     use super::*;
     use crate::cluster::ConfirmFuture;
 
-    /// Refuses, loses, then accepts.
+    /// A publisher whose first four sends fail in different ways and whose later sends succeed.
     #[derive(Default)]
     struct FlakyPublisher(AtomicU32);
 
@@ -141,7 +143,7 @@ mod tests {
         assert_eq!(downtime, RETRY_INTERVAL * 4);
     }
 
-    /// Takes nothing, as a connection whose buffers are full.
+    /// A publisher that blocks forever, like a connection with full buffers.
     struct BlockedPublisher;
 
     impl Publisher for BlockedPublisher {

@@ -1,5 +1,7 @@
-//! The same work for RabbitMQ, NATS JetStream and Heliograph on this machine. `run` in this
-//! directory does all of it; what is compared and how fair it is tells docs/comparison.md.
+//! Runs the same workload against RabbitMQ, NATS JetStream and Heliograph on this machine.
+//!
+//! The `run` script in this directory runs the whole comparison. `docs/comparison.md` describes the
+//! method and its limitations.
 
 use std::{net::TcpListener, path::PathBuf, time::Duration};
 
@@ -21,15 +23,15 @@ mod systems;
 
 use crate::{systems::{heliograph::{HeliographCluster, Binaries}, nats::{NatsCluster, SyncMode}, rabbitmq::RabbitMqCluster}, cluster::ClusterEnv, report::Report, results::RunResult, runner::{RunPlan, ThirdParty, run_benchmark}};
 
-/// Where blocks of ports begin: below Linux' range for outgoing connections, so that no client
-/// socket sits on a node's port when the node comes back.
+/// First port of the first port block. The blocks lie below the Linux ephemeral port range, so a
+/// client socket cannot take the port of a restarting node.
 const FIRST_PORT: u16 = 22_000;
-/// How many ports a cluster has.
+/// Number of ports reserved for one cluster.
 const PORTS_PER_CLUSTER: u16 = 32;
-/// How many blocks are tried.
+/// Maximum number of port blocks to try when searching for a free block.
 const MAX_PORT_BLOCKS: u16 = 100;
 
-/// Compare message systems on the same work.
+/// Compare messaging systems under the same workload.
 #[derive(Debug, Parser)]
 #[command(name = "comparison", max_term_width = 100)]
 struct Cli {
@@ -39,14 +41,14 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a cluster, put it to work, stop it; adds a line of JSON to the results
+    /// Start a cluster, benchmark it, and append one line of JSON to the results file
     Visit(RunArgs),
-    /// Print the medians of results, side by side
+    /// Print a table that compares the median results of all systems
     Report {
-        /// As JSON
+        /// Print JSON instead of a Markdown table
         #[arg(long)]
         json: bool,
-        /// Results of visits
+        /// Results files written by the `visit` command
         #[arg(required = true)]
         results: Vec<PathBuf>,
     },
@@ -54,54 +56,54 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Which system
+    /// System to benchmark
     #[arg(long, value_enum)]
     system: System,
-    /// Where its data goes, below a directory that is removed afterwards
+    /// Directory in which the cluster's temporary data directory is created
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Where the result is added
+    /// File to append the result to
     #[arg(long, value_name = "FILE")]
     results: PathBuf,
-    /// `heliograph`, as built
+    /// Path to the `heliograph` binary
     #[arg(long, value_name = "FILE", default_value = "target/dist/heliograph")]
     heliograph: PathBuf,
-    /// The project's load generator, as built
+    /// Path to Heliograph's `load` generator binary
     #[arg(long, value_name = "FILE", default_value = "target/dist/load")]
     load: PathBuf,
-    /// Shards of Heliograph; by default as many as `heliograph dev` makes
+    /// Number of Heliograph shards; the default matches `heliograph dev`
     #[arg(long, default_value_t = 3)]
     shards: u32,
-    /// Streams that NATS spreads the mailboxes over
+    /// Number of NATS streams to spread the mailboxes over
     #[arg(long, default_value_t = 16)]
     streams: u32,
-    /// Leave the loads out
+    /// Skip the throughput and latency tests
     #[arg(long)]
     no_loads: bool,
-    /// Nodes to kill, one after another
+    /// Number of failover tests, each of which kills one node
     #[arg(long, default_value_t = 0)]
     kills: u32,
-    /// Mailboxes to fill with a message each
+    /// Number of mailboxes to fill with one message each, to measure memory use
     #[arg(long, default_value_t = 0)]
     fill: u32,
-    /// Seconds of each load that are not measured
+    /// Unmeasured warm-up time of each load test, in seconds
     #[arg(long, default_value_t = 2)]
     warm_up: u64,
-    /// Seconds of each load that are measured
+    /// Measured duration of each load test, in seconds
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
 }
 
-/// A system and how it is set.
+/// A system to benchmark, together with its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum System {
-    /// Ours
+    /// Heliograph with default settings
     Heliograph,
-    /// Quorum queues
+    /// RabbitMQ with quorum queues
     Rabbitmq,
-    /// JetStream as it comes: it does not sync messages
+    /// NATS JetStream with default settings, which do not sync each message to disk
     Nats,
-    /// JetStream on a directory whose files the kernel syncs with each write
+    /// NATS JetStream on a directory where the kernel syncs every write
     NatsSync,
 }
 
@@ -112,7 +114,7 @@ fn main() -> Result<()> {
             Command::Report { json, results } => print_report(json, &results),
             Command::Visit(args) => tokio::select! {
                 result = run(&args) => result,
-                // Everything that was started ends with what holds it.
+                // Dropping the benchmark future kills all processes that it started.
                 signal = wait_for_signal() => signal.and_then(|()| bail!("interrupted")),
             },
         }
@@ -145,7 +147,7 @@ fn print_report(json: bool, results: &[PathBuf]) -> Result<()> {
 
 async fn run(args: &RunArgs) -> Result<()> {
     let data = &args.data;
-    std::fs::create_dir_all(data).with_context(|| format!("cannot make {}", data.display()))?;
+    std::fs::create_dir_all(data).with_context(|| format!("cannot create {}", data.display()))?;
     let data = data.canonicalize()?;
     let directory = tempfile::Builder::new().prefix("visit-").tempdir_in(&data)?;
     let env = ClusterEnv { directory: directory.path(), first_port: find_free_ports()? };
@@ -158,7 +160,7 @@ async fn run(args: &RunArgs) -> Result<()> {
     };
     let result = run_system(args, env, plan).await;
     let run_result = result
-        .inspect_err(|_| eprintln!("what its nodes said:\n{}", log_tails(directory.path())))?;
+        .inspect_err(|_| eprintln!("last lines of the node logs:\n{}", log_tails(directory.path())))?;
     results::append(&args.results, &run_result)
 }
 
@@ -185,18 +187,18 @@ async fn run_system(args: &RunArgs, env: ClusterEnv<'_>, plan: RunPlan) -> Resul
     }
 }
 
-/// The first of a block of ports on loopback that nobody has.
+/// Returns the first port of a block of unused loopback ports.
 fn find_free_ports() -> Result<u16> {
     let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let blocks = (0..MAX_PORT_BLOCKS).map(|block| FIRST_PORT + block * PORTS_PER_CLUSTER);
     let mut blocks = blocks.filter(|first| (*first..first + PORTS_PER_CLUSTER).all(is_free));
-    blocks.next().context("no block of free ports")
+    blocks.next().context("cannot find a block of free loopback ports")
 }
 
-/// How much of each log is shown after a failure.
+/// Number of bytes printed from the end of each node log after a failure.
 const LOG_TAIL_BYTES: usize = 2_000;
 
-/// The ends of the logs, which are removed with the data.
+/// Returns the end of each log file, because the logs are deleted with the data directory.
 fn log_tails(directory: &std::path::Path) -> String {
     let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let logs = files

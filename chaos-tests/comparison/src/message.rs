@@ -1,28 +1,30 @@
-//! What is sent: 256 bytes that begin with the run, the time of sending and a number, so that
-//! whoever sees a message can tell its age and whether it came in order.
+//! The benchmark message format.
+//!
+//! Each 256-byte message starts with a run id, a send time and a sequence number, so that consumers
+//! can measure latency and check ordering.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-/// Bytes of a message.
+/// Size of a benchmark message in bytes.
 pub const MESSAGE_BYTES: usize = 256;
-/// Run, time and number.
+/// Size of the header: run id, send time and sequence number.
 const HEADER_BYTES: usize = 4 + 8 + 8;
 
-/// The beginning of a message.
+/// The header at the start of each benchmark message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageHeader {
-    /// Tells the messages of this run from those of others.
+    /// Id that distinguishes this run's messages from those of other runs.
     pub run_id: u32,
-    /// When it was (to be) sent, on the run's clock, in whole microseconds.
+    /// Scheduled send time, relative to the start of the run. Encoded in whole microseconds.
     pub sent_at: Duration,
-    /// Its number among all of the run.
+    /// Sequence number of the message within the run.
     pub seq: u64,
 }
 
 impl MessageHeader {
-    /// A whole message.
+    /// Builds a message from this header, padded with bytes from `filler`.
     pub fn encode(&self, filler: &[u8; MESSAGE_BYTES]) -> Bytes {
         let mut bytes = *filler;
         bytes[..4].copy_from_slice(&self.run_id.to_le_bytes());
@@ -31,7 +33,7 @@ impl MessageHeader {
         Bytes::copy_from_slice(&bytes)
     }
 
-    /// Reads it back; nothing when that is no message of ours.
+    /// Parses the header of a message. Returns `None` if the message has the wrong size.
     pub fn decode(message: &[u8]) -> Option<Self> {
         if message.len() != MESSAGE_BYTES {
             return None;

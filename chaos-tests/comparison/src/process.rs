@@ -1,4 +1,4 @@
-//! Server processes: started by us, killed by us, with all that they started.
+//! Starts server processes and kills them together with their descendants.
 
 use std::{
     fs::File,
@@ -17,53 +17,54 @@ use rustix::{
 
 use crate::resource_usage::descendants;
 
-/// How long killed processes may take to be gone: the kernel frees their memory first.
+/// Maximum time for killed processes to exit. The kernel must free their memory first.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running server.
+/// A server process that is killed when this value is dropped.
 #[derive(Debug)]
 pub struct ServerProcess {
     child: Child,
 }
 
 impl ServerProcess {
-    /// Starts it; what it says goes to the end of `log`.
+    /// Starts a server and appends its stdout and stderr to `log`.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Returns an error if the log cannot be opened or the process cannot be started.
     pub fn spawn(command: &mut Command, log: &Path) -> Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
         command
-            // Heliograph's nodes end with their standard input; the others do not read it.
+            // Heliograph nodes exit when their stdin closes. The other servers ignore stdin.
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C ends us, and we end them.
+            // Use a separate process group so that Ctrl-C reaches only this program, which then
+            // kills the servers.
             .process_group(0);
         let child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         Ok(Self { child })
     }
 
-    /// The process that was started.
+    /// Returns the server's process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it has ended by itself.
+    /// Returns `true` if the process has exited.
     pub fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// `kill -9` to it and to all that it started; returns when they are gone.
+    /// Kills the process and its descendants with `SIGKILL` and waits until they exit.
     ///
     /// # Errors
-    /// When one is still there after a while.
+    /// Returns an error if a process is still running after 20 s.
     pub fn kill(&mut self) -> Result<()> {
-        // Not waited for yet, so the number is still its own.
+        // The child has not been reaped yet, so its pid cannot have been reused.
         if let Ok(None) = self.child.try_wait() {
             kill_tree(self.child.id())?;
         }
-        self.child.wait().context("cannot reap a process")?;
+        self.child.wait().context("cannot wait for the server process")?;
         Ok(())
     }
 }
@@ -71,28 +72,29 @@ impl ServerProcess {
 impl Drop for ServerProcess {
     fn drop(&mut self) {
         if let Err(error) = self.kill() {
-            eprintln!("process {}: {error:#}", self.pid());
+            eprintln!("failed to kill process {}: {error:#}", self.pid());
         }
     }
 }
 
-/// `kill -9` to a process and its descendants, parents first; returns when all are gone.
+/// Kills a process and its descendants with `SIGKILL`, parents first, and waits until they exit.
 ///
 /// # Errors
-/// When one is still there after a while.
+/// Returns an error if a process is still running after 20 s.
 pub fn kill_tree(root: u32) -> Result<()> {
-    // All are held before the first is killed: an orphan could not be found any more.
+    // Open all pidfds before killing anything, because orphans can no longer be found through their
+    // parent.
     let pidfds: Vec<OwnedFd> =
         std::iter::once(root).chain(descendants(root)).flat_map(open_pidfd).collect();
     for pidfd in &pidfds {
-        // One that has ended takes no signal, and that is what is wanted.
+        // Signaling fails if the process has already exited, which is fine.
         let _ = pidfd_send_signal(pidfd, Signal::KILL);
     }
     let deadline = Timespec::try_from(EXIT_TIMEOUT)?;
     for pidfd in &pidfds {
         let mut poll_fds = [PollFd::new(pidfd, PollFlags::IN)];
         let ready = retry_on_intr(|| poll(&mut poll_fds, Some(&deadline)))?;
-        ensure!(ready > 0, "a killed process is not gone after {EXIT_TIMEOUT:?}");
+        ensure!(ready > 0, "a killed process is still running after {EXIT_TIMEOUT:?}");
     }
     Ok(())
 }
@@ -101,10 +103,10 @@ fn open_pidfd(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::NONBLOCK).ok()
 }
 
-/// Runs a command to its end and gives its output.
+/// Runs a command to completion and returns its stdout.
 ///
 /// # Errors
-/// When it fails; with what it said.
+/// Returns an error if the command cannot start or fails. The error includes the command's output.
 pub async fn run_command(command: Command) -> Result<String> {
     let name = format!("{:?}", command.get_program());
     let mut command = tokio::process::Command::from(command);
@@ -145,7 +147,7 @@ mod tests {
         command.args(["-c", "echo said; read line; exit 3"]);
         let mut process = ServerProcess::spawn(&mut command, &log).unwrap();
         assert!(!process.has_exited());
-        // Its input ends.
+        // Closing stdin makes the shell exit.
         drop(process.child.stdin.take());
         process.child.wait().unwrap();
         assert!(process.has_exited());

@@ -1,4 +1,4 @@
-//! Medians of all visits, side by side, and how ours compare.
+//! Builds a table of each system's median results and their ratio to Heliograph's.
 
 use std::fmt::Write as _;
 
@@ -6,20 +6,20 @@ use serde::Serialize;
 
 use crate::results::RunResult;
 
-/// The system that the others are compared with.
+/// The system that all other systems are compared with.
 const BASELINE_SYSTEM: &str = "heliograph";
 const MIB: f64 = (1 << 20) as f64;
 
-/// What was measured of one system.
+/// Summary of one metric over all runs of one system.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Summary {
-    /// The median of the runs.
+    /// Median value over all runs.
     pub median: f64,
-    /// The lowest.
+    /// Lowest value of any run.
     pub lowest: f64,
-    /// The highest.
+    /// Highest value of any run.
     pub highest: f64,
-    /// How many runs.
+    /// Number of measured values.
     pub runs: usize,
 }
 
@@ -41,38 +41,39 @@ impl Summary {
     }
 }
 
-/// One measure of all systems.
+/// A table row that compares one metric across all systems.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ReportRow {
-    /// What.
+    /// Name of the metric.
     pub measure: String,
-    /// Whether more is better.
+    /// Whether a higher value is better.
     pub more_is_better: bool,
-    /// In the order of the systems.
+    /// Summary for each system, in the order of `Report::systems`.
     pub figures: Vec<Option<Summary>>,
-    /// Ours by theirs.
+    /// Heliograph's median divided by each system's median.
     pub ratios: Vec<Option<f64>>,
 }
 
-/// Everything.
+/// The complete comparison of all systems.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// The systems, ours first.
+    /// Names of the systems, with Heliograph first.
     pub systems: Vec<String>,
-    /// Their versions.
+    /// Version of each system.
     pub versions: Vec<String>,
-    /// What a write of 4 KiB with `fdatasync` took before each visit: median and 99th percentile.
+    /// Median and 99th percentile latency of a 4 KiB write with `fdatasync`, measured before each
+    /// run, in milliseconds.
     pub sync_ms: Vec<(f64, f64)>,
-    /// Messages that came twice or out of order, of each system.
+    /// Number of duplicate or reordered messages for each system.
     pub out_of_order: Vec<u64>,
-    /// Visits that ended before their time, and why.
+    /// System name and reason for each aborted run.
     pub gave_up: Vec<String>,
-    /// The measures.
+    /// One table row per metric.
     pub rows: Vec<ReportRow>,
 }
 
 impl Report {
-    /// Puts visits side by side.
+    /// Builds a report from the results of all runs.
     pub fn from_runs(runs: &[RunResult]) -> Self {
         let mut systems: Vec<String> = Vec::new();
         for run in runs {
@@ -115,7 +116,7 @@ impl Report {
         }
     }
 
-    /// As a table in Markdown.
+    /// Formats the report as a Markdown table.
     pub fn to_markdown(&self) -> String {
         let mut text = String::new();
         let mut line = |cells: Vec<String>| {
@@ -147,19 +148,19 @@ impl Report {
         if let (Some(sync), Some(sync_p99)) = (sync, sync_p99) {
             let _ = writeln!(
                 text,
-                "\n↑: more is better, ↓: less is better. `fdatasync` of 4 KiB before each of {} \
-                 visits: p50 {:.2} ms ({:.2} to {:.2}), p99 {:.2} ms. Out of order: {:?}.",
+                "\n↑: higher is better, ↓: lower is better. `fdatasync` of 4 KiB before each of \
+                 {} runs: p50 {:.2} ms ({:.2} to {:.2}), p99 {:.2} ms. Out of order: {:?}.",
                 sync.runs, sync.median, sync.lowest, sync.highest, sync_p99.median, self.out_of_order,
             );
         }
         for reason in &self.gave_up {
-            let _ = writeln!(text, "\nA visit was given up. {reason}.");
+            let _ = writeln!(text, "\nA run was aborted. {reason}.");
         }
         text
     }
 }
 
-/// Figures with as many digits as they deserve.
+/// Formats the median and range with about 3 significant digits.
 fn format_summary(summary: &Summary) -> String {
     let format_number = |value: f64| {
         let digits = match value.abs() {
@@ -176,7 +177,7 @@ fn format_summary(summary: &Summary) -> String {
     format!("{median} ({} to {})", format_number(summary.lowest), format_number(summary.highest))
 }
 
-/// The visits to one system.
+/// Returns the runs that belong to `system`.
 fn runs_for_system<'a>(runs: &'a [RunResult], system: &'a str) -> impl Iterator<Item = &'a RunResult> {
     runs.iter().filter(move |run| run.system == system)
 }
@@ -187,7 +188,7 @@ fn ratios(figures: &[Option<Summary>]) -> Vec<Option<f64>> {
     figures.iter().map(ratio).collect()
 }
 
-/// The names of all loads, in the order of their first runs.
+/// Returns the names of all load tests in order of first appearance.
 fn load_names(runs: &[RunResult]) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for load in runs.iter().flat_map(|run| &run.loads) {
@@ -200,7 +201,7 @@ fn load_names(runs: &[RunResult]) -> Vec<String> {
 
 type AddRow<'a> = dyn FnMut(String, bool, &dyn Fn(&RunResult) -> Vec<f64>) + 'a;
 
-/// The rows of one load.
+/// Adds the throughput, latency and CPU rows for one load test.
 fn add_load_rows(name: &str, row: &mut AddRow<'_>) {
     let mut add_metric = |measure: &str, more_is_better, value: fn(&crate::results::LoadResult) -> f64| {
         row(format!("{name}: {measure}"), more_is_better, &|run| {
@@ -212,19 +213,19 @@ fn add_load_rows(name: &str, row: &mut AddRow<'_>) {
     add_metric("end to end p99, ms", false, |load| load.deliver.p99_ms);
     add_metric("accepted p50, ms", false, |load| load.accept.p50_ms);
     add_metric("accepted p99, ms", false, |load| load.accept.p99_ms);
-    add_metric("processor s of the nodes / 100,000", false, crate::results::LoadResult::node_cpu_seconds);
+    add_metric("node CPU s / 100,000 messages", false, crate::results::LoadResult::node_cpu_seconds);
     let generator = crate::results::LoadResult::generator_cpu_seconds;
-    add_metric("processor s of the generator / 100,000", false, generator);
-    add_metric("cores that others used meanwhile", false, |load| load.others_cores.unwrap_or(f64::NAN));
+    add_metric("generator CPU s / 100,000 messages", false, generator);
+    add_metric("cores used by unrelated processes", false, |load| load.others_cores.unwrap_or(f64::NAN));
 }
 
-/// The rows of memory, averages over the nodes.
+/// Adds the memory rows, averaged over the nodes.
 fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
     fn mib_per_node(bytes: &[u64]) -> f64 {
         bytes.iter().sum::<u64>() as f64 / bytes.len() as f64 / MIB
     }
-    row("resident MiB a node, fresh".to_owned(), false, &|run| vec![mib_per_node(&run.initial_bytes)]);
-    row("resident MiB a node, after the loads".to_owned(), false, &|run| {
+    row("resident MiB per node, at startup".to_owned(), false, &|run| vec![mib_per_node(&run.initial_bytes)]);
+    row("resident MiB per node, after the loads".to_owned(), false, &|run| {
         run.loaded_bytes.iter().map(|bytes| mib_per_node(bytes)).collect()
     });
     let filled = runs.iter().filter_map(|run| run.filled.as_ref());
@@ -232,7 +233,7 @@ fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
     counts.sort_unstable();
     counts.dedup();
     for count in counts {
-        let measure = format!("resident MiB a node, {count} mailboxes of one message");
+        let measure = format!("resident MiB per node, {count} mailboxes with one message each");
         row(measure, false, &|run| {
             let filled = run.filled.iter().filter(|filled| filled.mailboxes == count);
             filled.map(|filled| mib_per_node(&filled.bytes)).collect()
@@ -296,9 +297,9 @@ mod tests {
             (kill.figures[0].unwrap().median, kill.figures[0].unwrap().highest),
             (250.0, 300.0)
         );
-        let nodes = row(&report, "100 x 128: processor s of the nodes / 100,000");
+        let nodes = row(&report, "100 x 128: node CPU s / 100,000 messages");
         assert!((nodes.figures[0].unwrap().median - 100_000.0 / 6_000.0).abs() < 1e-9);
-        let fresh = row(&report, "resident MiB a node, fresh");
+        let fresh = row(&report, "resident MiB per node, at startup");
         assert_eq!(fresh.figures[0].unwrap().median, 20.0);
         let table = report.to_markdown();
         assert!(table.contains("| 6000 (5000 to 9000) | 3000 (2000 to 4000) | 2.00 |"), "{table}");
@@ -307,10 +308,10 @@ mod tests {
     #[test]
     fn aborted_run_is_included_and_reported() {
         let mut other = sample_run("rabbitmq", 2_000.0, 400.0);
-        other.abort_reason = Some("kill 2 of 4: it has ended".to_owned());
+        other.abort_reason = Some("kill 2 of 4: the node exited".to_owned());
         let report = Report::from_runs(&[sample_run("heliograph", 6_000.0, 300.0), other]);
         assert_eq!(row(&report, "100 x 128: messages/s").ratios[1], Some(3.0));
-        let expected = "A visit was given up. rabbitmq: kill 2 of 4: it has ended.";
+        let expected = "A run was aborted. rabbitmq: kill 2 of 4: the node exited.";
         assert!(report.to_markdown().contains(expected), "{}", report.to_markdown());
     }
 

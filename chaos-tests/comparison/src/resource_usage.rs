@@ -1,4 +1,4 @@
-//! What processes use, from `/proc`, and what the disk takes.
+//! Reads CPU and memory usage from `/proc` and measures fsync latency.
 
 use std::{
     fs::{self, File},
@@ -14,26 +14,26 @@ use tokio::time::Instant;
 
 use crate::stats::{LatencySummary, LatencyHistogram};
 
-/// What is written before each sync: one page.
+/// Bytes written before each fsync: one page.
 const WRITE_BYTES: usize = 4096;
 
-/// What the processes of a node have used.
+/// CPU time and memory used by one or more processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// User and system time, that of ended children that were waited for included.
+    /// User and system CPU time, including that of reaped child processes.
     pub cpu: Duration,
-    /// Resident memory.
+    /// Resident memory in bytes.
     pub resident_bytes: u64,
 }
 
-/// What the process `root` and all that descend from it have used.
+/// Returns the total resource usage of the process `root` and its descendants.
 ///
 /// # Errors
-/// When the process has ended.
+/// Returns an error if `root` has exited.
 pub fn process_tree_usage(root: u32) -> Result<ResourceUsage> {
     let mut total = process_usage(root)?;
     for pid in descendants(root) {
-        // One that ended meanwhile counts with its parent from then on.
+        // If a descendant has just exited, its CPU time is added to its parent's.
         if let Ok(usage) = process_usage(pid) {
             total.cpu += usage.cpu;
             total.resident_bytes += usage.resident_bytes;
@@ -42,17 +42,17 @@ pub fn process_tree_usage(root: u32) -> Result<ResourceUsage> {
     Ok(total)
 }
 
-/// What a process alone has used.
+/// Returns the resource usage of one process, without its running descendants.
 ///
 /// # Errors
-/// When it has ended.
+/// Returns an error if the process has exited or its `/proc` files cannot be parsed.
 pub fn process_usage(pid: u32) -> Result<ResourceUsage> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has ended")?;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("the process has exited")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    parse_usage(&stat, &status).context("/proc is not as expected")
+    parse_usage(&stat, &status).context("cannot parse the process statistics in /proc")
 }
 
-/// The processes that descend from `root`, parents first.
+/// Returns the pids of all descendants of `root`, parents first.
 pub fn descendants(root: u32) -> Vec<u32> {
     let mut found = children(root);
     let mut next = 0;
@@ -63,7 +63,7 @@ pub fn descendants(root: u32) -> Vec<u32> {
     found
 }
 
-/// A process belongs to the thread that made it: all threads are asked.
+/// Returns the children of a process. Linux lists children per thread, so all threads are read.
 fn children(pid: u32) -> Vec<u32> {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
     let lists = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("children")));
@@ -72,15 +72,15 @@ fn children(pid: u32) -> Vec<u32> {
 }
 
 fn parse_usage(stat: &str, status: &str) -> Option<ResourceUsage> {
-    // proc(5): the name may contain anything, so count from its closing parenthesis, after which
-    // comes field 3; utime, stime, cutime and cstime are fields 14 to 17.
+    // The process name may contain any character, so count fields from its closing parenthesis.
+    // Field 3 comes next, and utime, stime, cutime and cstime are fields 14 to 17 (see proc(5)).
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks: Vec<u64> = fields.get(11..15)?.iter().flat_map(|text| text.parse()).collect();
     if ticks.len() != 4 {
         return None;
     }
     let millis = ticks.iter().sum::<u64>() * 1000 / rustix::param::clock_ticks_per_second();
-    // A process that has ended and was not waited for has no memory.
+    // A zombie process has no `VmRSS` line.
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     Some(ResourceUsage {
@@ -89,17 +89,18 @@ fn parse_usage(stat: &str, status: &str) -> Option<ResourceUsage> {
     })
 }
 
-/// How long the processors of the machine have worked since it started, for whomever.
+/// Returns the busy CPU time of the whole machine since boot.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Returns an error if `/proc/stat` cannot be read or parsed.
 pub fn host_cpu_time() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat")?;
-    parse_host_cpu_time(&text).context("/proc/stat is not as expected")
+    parse_host_cpu_time(&text).context("cannot parse /proc/stat")
 }
 
 fn parse_host_cpu_time(text: &str) -> Option<Duration> {
-    // proc(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in the first two.
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is
+    // included in the first two (see proc(5)).
     let line = text.lines().next()?.strip_prefix("cpu ")?;
     let ticks: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
     let idle: u64 = ticks.get(3..5)?.iter().sum();
@@ -107,10 +108,11 @@ fn parse_host_cpu_time(text: &str) -> Option<Duration> {
     Some(Duration::from_millis(busy * 1000 / rustix::param::clock_ticks_per_second()))
 }
 
-/// Writes a page into a preallocated file in `directory` and syncs it, `writes` times.
+/// Measures the latency of `writes` page writes, each followed by `fdatasync`, to a preallocated
+/// file in `directory`.
 ///
 /// # Errors
-/// When the disk does not take it.
+/// Returns an error if the file cannot be created, written or synced.
 pub fn measure_fsync(directory: &Path, writes: u32) -> Result<LatencySummary> {
     let mut file: File = tempfile::tempfile_in(directory)?;
     fallocate(&file, FallocateFlags::empty(), 0, u64::from(writes) * WRITE_BYTES as u64)?;
@@ -125,24 +127,24 @@ pub fn measure_fsync(directory: &Path, writes: u32) -> Result<LatencySummary> {
     Ok(histogram.summary())
 }
 
-/// The machine.
+/// Description of the machine that runs the benchmark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostInfo {
-    /// The processor's name.
+    /// CPU model name.
     #[serde(rename = "processor")]
 pub cpu_model: String,
-    /// How many cores this process may use.
+    /// Number of CPU cores available to this process.
     pub cores: usize,
-    /// Memory.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
-    /// Kernel release.
+    /// Linux kernel release.
     pub kernel: String,
-    /// Load average of the last minute.
+    /// System load average over the last minute.
     pub load_average: String,
 }
 
 impl HostInfo {
-    /// This one.
+    /// Collects information about this machine from `/proc`.
     pub fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let field = |text: &str, name: &str| {

@@ -1,4 +1,5 @@
-//! What is kept of a visit to a system: a line of JSON, so that sittings can be put together.
+//! Benchmark results, stored as one line of JSON per run so that results from several invocations
+//! can be combined.
 
 use std::{fs::File, io::Write as _, path::Path};
 
@@ -7,103 +8,105 @@ use serde::{Deserialize, Serialize};
 
 use crate::{stats::LatencySummary, resource_usage::HostInfo};
 
-/// One cluster, from its start to its end.
+/// Results of one benchmark run on one cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RunResult {
-    /// Which system, in which setting.
+    /// Name of the system and its configuration, such as `nats-sync`.
     pub system: String,
-    /// Its version.
+    /// Version of the benchmarked server.
     pub version: String,
-    /// Where.
+    /// The machine that ran the benchmark.
     pub machine: HostInfo,
-    /// What a write of 4 KiB with `fdatasync` took just before.
+    /// Latency of a 4 KiB write with `fdatasync`, measured just before the run.
     pub sync: LatencySummary,
-    /// Resident memory of the nodes before there was any mailbox.
+    /// Resident bytes of each node before any mailbox was created.
     #[serde(rename = "fresh_bytes")]
 pub initial_bytes: Vec<u64>,
-    /// After all loads of the visit.
+    /// Resident bytes of each node after all load tests.
     pub loaded_bytes: Option<Vec<u64>>,
-    /// With mailboxes that hold a message each.
+    /// Memory use after filling mailboxes with one message each.
     pub filled: Option<FilledMemory>,
-    /// The loads.
+    /// Result of each load test.
     pub loads: Vec<LoadResult>,
-    /// The kills.
+    /// Result of each failover test.
     pub kills: Vec<FailoverResult>,
-    /// Why the visit ended before its time: a node that did not come back after a kill.
+    /// Reason for aborting the run, such as a node that did not restart after being killed.
     #[serde(default)]
     #[serde(rename = "gave_up")]
 pub abort_reason: Option<String>,
 }
 
-/// Memory with mailboxes that nobody reads.
+/// Memory use of a cluster with unread mailboxes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FilledMemory {
-    /// How many, of one message.
+    /// Number of mailboxes, each of which holds one message.
     pub mailboxes: u32,
-    /// Resident memory of the nodes.
+    /// Resident bytes of each node.
     pub bytes: Vec<u64>,
 }
 
-/// One load.
+/// Result of one load test.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LoadResult {
-    /// Mailboxes and messages in flight, or rate.
+    /// Name of the test: the number of mailboxes, and either the messages in flight or the send
+    /// rate.
     pub name: String,
-    /// Messages accepted in the measured time, a second.
+    /// Messages accepted per second during the measurement window.
     pub accepted_per_second: f64,
-    /// Messages delivered in the measured time, a second.
+    /// Messages delivered per second during the measurement window.
     pub delivered_per_second: f64,
-    /// Messages refused, in all of the run.
+    /// Messages rejected during the whole test, including warm-up.
     #[serde(rename = "refused")]
 pub rejected: u64,
-    /// Messages that came twice or out of order.
+    /// Number of duplicate or reordered messages.
     pub out_of_order: u64,
-    /// From sending to the confirmation.
+    /// Latency from sending a message until the server confirms it.
     pub accept: LatencySummary,
-    /// From sending to the consumer.
+    /// Latency from sending a message until a consumer receives it.
     pub deliver: LatencySummary,
-    /// Cores that the generator used.
+    /// Average CPU cores used by the load generator.
     pub generator_cores: f64,
-    /// Cores that all nodes together used.
+    /// Average CPU cores used by all nodes together.
     pub nodes_cores: f64,
-    /// Cores that others used during the load: near nothing on a quiet machine.
+    /// Average CPU cores used by unrelated processes during the test. Close to 0 on an idle
+    /// machine.
     pub others_cores: Option<f64>,
 }
 
 impl LoadResult {
-    /// Messages a second that went all the way.
+    /// Returns the number of messages per second that were both accepted and delivered.
     pub fn throughput(&self) -> f64 {
         self.accepted_per_second.min(self.delivered_per_second)
     }
 
-    /// Processor seconds of all nodes for 100,000 of them.
+    /// Returns the CPU seconds that all nodes used per 100,000 messages.
     pub fn node_cpu_seconds(&self) -> f64 {
         self.nodes_cores / self.throughput() * 100_000.0
     }
 
-    /// Processor seconds of the generator for 100,000 of them.
+    /// Returns the CPU seconds that the load generator used per 100,000 messages.
     pub fn generator_cpu_seconds(&self) -> f64 {
         self.generator_cores / self.throughput() * 100_000.0
     }
 }
 
-/// One `kill -9` of the node that leads most.
+/// Result of killing the node with the most leaderships.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FailoverResult {
-    /// How many of the shards, queues or streams it led.
+    /// Number of shards, queues or streams that the killed node led.
     #[serde(rename = "led")]
 pub groups_led: u32,
-    /// How many there are.
+    /// Total number of shards, queues or streams.
     #[serde(rename = "of")]
 pub total_groups: u32,
-    /// From the kill until all mailboxes that were watched had accepted a message sent after it.
+    /// Milliseconds from the kill until every probed mailbox accepted a new message.
     pub all_accept_ms: f64,
 }
 
-/// Adds a visit to a file.
+/// Appends the result of a run to a file.
 ///
 /// # Errors
-/// When it cannot be written.
+/// Returns an error if the file cannot be opened or written.
 pub fn append(path: &Path, run: &RunResult) -> Result<()> {
     let mut line = serde_json::to_string(run)?;
     line.push('\n');
@@ -112,13 +115,13 @@ pub fn append(path: &Path, run: &RunResult) -> Result<()> {
     Ok(file.write_all(line.as_bytes())?)
 }
 
-/// Reads the visits of a file.
+/// Reads all run results from a file.
 ///
 /// # Errors
-/// When it is not as written.
+/// Returns an error if the file cannot be read or a line is not a valid result.
 pub fn read(path: &Path) -> Result<Vec<RunResult>> {
     let text = std::fs::read_to_string(path);
     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
     let runs = text.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>();
-    runs.with_context(|| format!("{} is not as agreed", path.display()))
+    runs.with_context(|| format!("cannot parse the results in {}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! One cluster from its start to its end: loads, kills, memory.
+//! Runs the load, failover and memory benchmarks on one cluster.
 
 use std::path::Path;
 
@@ -9,30 +9,31 @@ use tokio::time::{Duration, Instant};
 
 use crate::{systems::heliograph::HeliographCluster, failover, resource_usage::{HostInfo, host_cpu_time, measure_fsync, process_tree_usage}, message::MESSAGE_BYTES, cluster::{Cluster, ConsumableCluster, NODES, Publisher}, results::{FilledMemory, FailoverResult, LoadResult, RunResult}, wait::wait_until, workload::{self, LoadMode, LoadPlan}};
 
-/// Mailboxes of the loads of many.
+/// Number of mailboxes in the load tests that use more than one.
 const MAILBOXES: u32 = 100;
-/// Messages in flight to fill mailboxes.
+/// Number of messages in flight while filling mailboxes.
 const FILL_CONCURRENCY: usize = 32;
-/// Syncs in the measurement of the disk.
+/// Number of fsyncs used to measure disk latency.
 const FSYNC_SAMPLES: u32 = 1_000;
 
-/// What to do with a cluster.
+/// The benchmarks to run on a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct RunPlan {
-    /// Whether to run the loads.
+    /// Whether to run the load tests.
     pub loads: bool,
-    /// How many nodes to kill, one after another.
+    /// Number of failover tests, each of which kills one node.
     pub kills: u32,
-    /// How many mailboxes to fill with a message each.
+    /// Number of mailboxes to fill with one message each.
     pub fill_mailboxes: u32,
-    /// Of each load: not measured.
+    /// Unmeasured warm-up time of each load test.
     pub warm_up: Duration,
-    /// Of each load: measured.
+    /// Measured duration of each load test.
     pub duration: Duration,
 }
 
 impl RunPlan {
-    /// The loads. Those of one mailbox come first: idle mailboxes are to cost them nothing.
+    /// Returns the load tests to run. Single-mailbox tests come first, so that idle mailboxes
+    /// cannot affect them.
     fn load_plans(&self) -> Vec<LoadPlan> {
         if !self.loads {
             return Vec::new();
@@ -50,20 +51,21 @@ impl RunPlan {
     }
 }
 
-/// A cluster that can be put to work: by this program, or by the project's own generator.
+/// A cluster that can run a load test, driven by this program or by Heliograph's load generator.
 pub trait LoadTarget: Cluster {
-    /// Runs a load.
+    /// Runs one load test and returns its result.
     async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult>;
 }
 
-/// Those whose mailboxes are read by this program.
+/// Wraps a third-party cluster, for which this program generates the load and consumes the
+/// messages.
 pub struct ThirdParty<C>(pub C);
 
-/// Works through the agenda on a cluster that has just been started.
+/// Runs all benchmarks in `run_plan` on a newly started cluster.
 ///
 /// # Errors
-/// When any of it fails, except for a cluster that does not survive the kills: what the visit gave until
-/// then is kept.
+/// Returns an error if any step fails, except for a failover test. A failed failover test aborts
+/// the run and returns the results so far.
 pub async fn run_benchmark<C: LoadTarget>(
     system: &str,
     mut cluster: C,
@@ -82,7 +84,8 @@ pub async fn run_benchmark<C: LoadTarget>(
         let background_cores = before.cores_since()?;
         load.others_cores = Some(background_cores);
         eprintln!(
-            "{system}, {name}: {:.0}/s, end to end p50 {:.2} ms, p99 {:.2} ms; others {:.2} cores",
+            "{system}, {name}: {:.0}/s, end to end p50 {:.2} ms, p99 {:.2} ms; unrelated \
+             processes used {:.2} cores",
             load.throughput(),
             load.deliver.p50_ms,
             load.deliver.p99_ms,
@@ -95,10 +98,10 @@ pub async fn run_benchmark<C: LoadTarget>(
     let mut abort_reason = None;
     if run_plan.kills > 0 {
         cluster.create_mailboxes(MAILBOXES).await?;
-        // What was measured before a cluster broke counts.
+        // Keep the earlier measurements even if the cluster does not recover.
         if let Err(error) = failover::run(&mut cluster, run_plan.kills, &mut failovers).await {
             let reason = format!("kill {} of {}: {error:#}", failovers.len() + 1, run_plan.kills);
-            eprintln!("{system}, given up: {reason}");
+            eprintln!("{system}: run aborted: {reason}");
             abort_reason = Some(reason);
         }
         eprintln!("{system}, kill -9: {failovers:?}");
@@ -106,7 +109,7 @@ pub async fn run_benchmark<C: LoadTarget>(
     let mut filled = None;
     if run_plan.fill_mailboxes > 0 && abort_reason.is_none() {
         cluster.create_mailboxes(run_plan.fill_mailboxes).await?;
-        fill_mailboxes(&cluster, run_plan.fill_mailboxes).await.context("while filling mailboxes")?;
+        fill_mailboxes(&cluster, run_plan.fill_mailboxes).await.context("failed to fill the mailboxes")?;
         filled = Some(FilledMemory { mailboxes: run_plan.fill_mailboxes, bytes: resident_bytes(&cluster)? });
         eprintln!("{system}: {filled:?}");
     }
@@ -126,7 +129,7 @@ pub async fn run_benchmark<C: LoadTarget>(
     })
 }
 
-/// What processes that have nothing to do with us used.
+/// A sample of the CPU time used by processes that are unrelated to the benchmark.
 struct BackgroundCpu {
     sampled_at: Instant,
     used: Duration,
@@ -134,12 +137,12 @@ struct BackgroundCpu {
 
 impl BackgroundCpu {
     fn now() -> Result<Self> {
-        // The servers and the generator are our descendants.
+        // The servers and the load generator are descendants of this process.
         let own_cpu = process_tree_usage(std::process::id())?.cpu;
         Ok(Self { sampled_at: Instant::now(), used: host_cpu_time()?.saturating_sub(own_cpu) })
     }
 
-    /// Cores since.
+    /// Returns the average CPU cores used by unrelated processes since this sample.
     fn cores_since(&self) -> Result<f64> {
         let now = Self::now()?;
         let elapsed = (now.sampled_at - self.sampled_at).as_secs_f64();
@@ -149,16 +152,16 @@ impl BackgroundCpu {
 
 fn resident_bytes<C: Cluster>(cluster: &C) -> Result<Vec<u64>> {
     let pids = cluster.pids();
-    ensure!(pids.len() == NODES, "not all nodes run");
+    ensure!(pids.len() == NODES, "not all nodes are running");
     pids.into_iter().map(|pid| Ok(process_tree_usage(pid)?.resident_bytes)).collect()
 }
 
-/// Sends one message to each of the mailboxes 0 to `mailboxes`; nobody reads them.
+/// Sends one message to each mailbox in `0..mailboxes` and leaves it unread.
 async fn fill_mailboxes<C: Cluster>(cluster: &C, mailboxes: u32) -> Result<()> {
     let publisher = &cluster.connect_publisher(0).await?;
     let send = async |mailbox| {
         let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
-        wait_until("a mailbox accepts", async || publisher.send(mailbox, message.clone()).await?.await)
+        wait_until("a mailbox to accept a message", async || publisher.send(mailbox, message.clone()).await?.await)
             .await
     };
     stream::iter(0..mailboxes).map(send).buffer_unordered(FILL_CONCURRENCY).try_collect().await
@@ -166,7 +169,7 @@ async fn fill_mailboxes<C: Cluster>(cluster: &C, mailboxes: u32) -> Result<()> {
 
 impl LoadTarget for HeliographCluster {
     async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
-        // The generator registers mailboxes of its own.
+        // Heliograph's load generator registers its own mailboxes.
         self.run_generator(plan).await
     }
 }

@@ -1,4 +1,5 @@
-//! What all clients of a run count, with the same rules as the project's own load generator.
+//! Counters and latency histograms for a load test, with the same rules as Heliograph's load
+//! generator.
 
 use std::{
     sync::{
@@ -14,12 +15,12 @@ use tokio::time::Instant;
 
 use crate::message::MessageHeader;
 
-/// The longest time a histogram tells apart, in microseconds: a minute. Longer ones count as it.
+/// Highest latency that a histogram records, in microseconds (1 minute). Higher values are clamped.
 const MAX_LATENCY_MICROS: u64 = 60_000_000;
-/// Decimal digits a histogram keeps.
+/// Precision of the histograms in significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Times, taken down by many tasks.
+/// A latency histogram that many tasks can update.
 #[derive(Debug)]
 pub struct LatencyHistogram(Mutex<Histogram<u64>>);
 
@@ -31,13 +32,13 @@ impl Default for LatencyHistogram {
 }
 
 impl LatencyHistogram {
-    /// Takes down one.
+    /// Records one latency sample.
     pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(micros);
     }
 
-    /// What they are like.
+    /// Returns the median, 99th percentile and maximum of the recorded latencies.
     pub fn summary(&self) -> LatencySummary {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let millis = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
@@ -45,50 +46,50 @@ impl LatencyHistogram {
     }
 }
 
-/// A distribution of times.
+/// Percentiles of a latency distribution.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
-    /// The median.
+    /// Median latency in milliseconds.
     pub p50_ms: f64,
-    /// 99 % are not longer.
+    /// 99th percentile latency in milliseconds.
     pub p99_ms: f64,
-    /// The longest.
+    /// Maximum latency in milliseconds.
     pub max_ms: f64,
 }
 
-/// The counts of a run.
+/// Statistics shared by all publishers and consumers of a load test.
 #[derive(Debug)]
 pub struct LoadStats {
-    /// Tells this run's messages.
+    /// Random id that identifies the messages of this test.
     pub run_id: u32,
-    /// Zero of the run's clock.
+    /// Start of the test. All message times are relative to this instant.
     pub started_at: Instant,
-    /// What was sent before this time is not measured.
+    /// Start of the measurement window. Messages sent earlier are not measured.
     pub measure_from: Duration,
-    /// What happens after this time is not measured.
+    /// End of the measurement window. Later confirmations and deliveries are not measured.
     pub measure_until: Duration,
-    /// All messages that a publisher's confirmation came for.
+    /// Total number of messages that the server confirmed.
     pub accepted: AtomicU64,
-    /// Those of the measured time.
+    /// Number of messages confirmed within the measurement window.
     pub accepted_measured: AtomicU64,
-    /// All messages that a consumer got.
+    /// Total number of messages that consumers received.
     pub delivered: AtomicU64,
-    /// Those of the measured time.
+    /// Number of messages received within the measurement window.
     pub delivered_measured: AtomicU64,
-    /// All messages that a consumer acknowledged.
+    /// Total number of messages that consumers acknowledged.
     pub acknowledged: AtomicU64,
-    /// Messages that were refused.
+    /// Total number of messages that the server rejected.
     pub rejected: AtomicU64,
-    /// Messages that came twice or after a later one of the same sender.
+    /// Number of messages that arrived twice or after a later message from the same sender.
     pub out_of_order: AtomicU64,
-    /// From sending to the confirmation.
+    /// Latency from sending a message until the server confirms it.
     pub accept_latency: LatencyHistogram,
-    /// From sending to the consumer.
+    /// Latency from sending a message until a consumer receives it.
     pub delivery_latency: LatencyHistogram,
 }
 
 impl LoadStats {
-    /// Nothing yet.
+    /// Creates empty statistics and starts the test's clock.
     pub fn new(warm_up: Duration, duration: Duration) -> Arc<Self> {
         Arc::new(Self {
             run_id: rand::random(),
@@ -107,7 +108,7 @@ impl LoadStats {
         })
     }
 
-    /// The answer to a message that was sent at `sent`.
+    /// Records the server's response to a message that was sent at `sent_at`.
     pub fn record_response(&self, sent_at: Duration, accepted: bool) {
         if !accepted {
             self.rejected.fetch_add(1, Ordering::Relaxed);
@@ -120,7 +121,8 @@ impl LoadStats {
         }
     }
 
-    /// How long ago a message was sent, if that is measured.
+    /// Returns the time since `sent_at`, or `None` if the message is outside the measurement
+    /// window.
     fn measured_latency(&self, sent_at: Duration) -> Option<Duration> {
         let now = self.started_at.elapsed();
         let is_measured = sent_at >= self.measure_from && now < self.measure_until;
@@ -128,26 +130,26 @@ impl LoadStats {
     }
 }
 
-/// What the consumer of one mailbox has seen.
+/// Records the deliveries to one mailbox and checks their order.
 #[derive(Debug)]
 pub struct DeliveryTracker {
     stats: Arc<LoadStats>,
-    /// The number after the last one seen, of each sender: each sends its own in order.
+    /// Lowest sequence number expected next from each sender. Each sender sends in ascending order.
     next_seq: Vec<u64>,
 }
 
 impl DeliveryTracker {
-    /// For messages that `senders` senders number in turn.
+    /// Creates a tracker for `senders` senders, which take sequence numbers in round-robin order.
     pub fn new(stats: Arc<LoadStats>, senders: u32) -> Self {
         Self { stats, next_seq: vec![0; senders.max(1) as usize] }
     }
 
-    /// Takes down that so many of the messages that came were acknowledged.
+    /// Records that the consumer acknowledged `messages` messages.
     pub fn record_acks(&self, messages: usize) {
         self.stats.acknowledged.fetch_add(messages as u64, Ordering::Relaxed);
     }
 
-    /// Takes down a message that came; whether it was one of this run.
+    /// Records a received message. Returns `false` if the message belongs to a different run.
     pub fn record_delivery(&mut self, message: &[u8]) -> bool {
         let Some(header) = MessageHeader::decode(message).filter(|header| header.run_id == self.stats.run_id)
         else {
@@ -192,16 +194,16 @@ mod tests {
     fn order_is_checked_per_sender() {
         let stats = LoadStats::new(Duration::ZERO, Duration::from_secs(1000));
         let mut tracker = DeliveryTracker::new(stats.clone(), 2);
-        // Two senders: even and odd numbers.
+        // One sender uses the even sequence numbers and the other uses the odd ones.
         for seq in [0, 2, 1, 4, 3] {
             assert!(tracker.record_delivery(&message(&stats, seq)));
         }
         let out_of_order = || stats.out_of_order.load(Ordering::Relaxed);
         assert_eq!(out_of_order(), 0);
         tracker.record_delivery(&message(&stats, 4));
-        assert_eq!(out_of_order(), 1, "a second time");
+        assert_eq!(out_of_order(), 1, "a duplicate should count as out of order");
         tracker.record_delivery(&message(&stats, 1));
-        assert_eq!(out_of_order(), 2, "after a later one");
+        assert_eq!(out_of_order(), 2, "a message that arrives after a later one should count as out of order");
         assert_eq!(stats.delivered.load(Ordering::Relaxed), 7);
     }
 

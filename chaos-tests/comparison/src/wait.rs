@@ -1,41 +1,43 @@
-//! Waiting for something that tells nobody of itself.
+//! Timeout and polling helpers.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long anything may take: a cluster of RabbitMQ on a busy machine needs most of a minute.
+/// Maximum time for any wait. A RabbitMQ cluster on a busy machine needs almost a minute to start.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long one question may take. RabbitMQ takes connections while it starts that it never answers.
+/// Maximum time for one polling attempt. While RabbitMQ starts, it accepts connections but may
+/// never respond on them.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// Delay between polling attempts.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits for an answer that a dead node may never give.
+/// Awaits `future` with a timeout, because a dead node may never respond.
 ///
 /// # Errors
-/// When there is none for two minutes, or it is a failure.
+/// Returns an error if the future fails or does not complete within 2 minutes.
 pub async fn with_timeout<T>(description: &str, future: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(WAIT_TIMEOUT, future).await.with_context(|| format!("waited in vain for: {description}"))?
+    timeout(WAIT_TIMEOUT, future).await.with_context(|| format!("timed out waiting for {description}"))?
 }
 
-/// Asks until the answer is yes. A question that fails, or is not answered, is asked again: who starts
-/// is not there yet.
+/// Polls `condition` until it returns `true`. Errors and timeouts are retried, because the server
+/// may still be starting.
 ///
 /// # Errors
-/// When the answer is not yes for two minutes, or there is none; with the last failure.
+/// Returns an error if the condition does not hold within 2 minutes. The error includes the last
+/// failure.
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
     loop {
         let remaining = WAIT_TIMEOUT.saturating_sub(start.elapsed()).min(ATTEMPT_TIMEOUT);
-        let result = timeout(remaining, condition()).await.context("no answer").flatten();
+        let result = timeout(remaining, condition()).await.context("no response").flatten();
         if let Ok(true) = result {
             return Ok(());
         }
         if start.elapsed() >= WAIT_TIMEOUT {
-            let _ = result.with_context(|| format!("waited in vain for: {description}"))?;
-            bail!("waited in vain for: {description}");
+            let _ = result.with_context(|| format!("timed out waiting for {description}"))?;
+            bail!("timed out waiting for {description}");
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -48,7 +50,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn polls_until_condition_holds() {
         let mut results =
-            [Ok(true), Ok(false), Err(anyhow::anyhow!("not there"))].into_iter().rev();
+            [Ok(true), Ok(false), Err(anyhow::anyhow!("server not ready"))].into_iter().rev();
         wait_until("yes", async || results.next().unwrap()).await.unwrap();
         assert!(results.next().is_none());
     }
@@ -58,7 +60,7 @@ mod tests {
         let start = Instant::now();
         let error = wait_until("yes", async || std::future::pending().await).await.unwrap_err();
         assert!(
-            format!("{error:#}").starts_with("waited in vain for: yes: no answer"),
+            format!("{error:#}").starts_with("timed out waiting for yes: no response"),
             "{error:#}"
         );
         assert!(start.elapsed() <= WAIT_TIMEOUT + POLL_INTERVAL);
@@ -78,7 +80,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timeout_reports_last_error() {
         let error = wait_until("yes", async || bail!("deaf")).await.unwrap_err();
-        assert_eq!(format!("{error:#}"), "waited in vain for: yes: deaf");
+        assert_eq!(format!("{error:#}"), "timed out waiting for yes: deaf");
         assert!(wait_until("yes", async || Ok(false)).await.is_err());
     }
 }

@@ -1,5 +1,7 @@
-//! The work, the same for every system that this program speaks to itself. Heliograph's loads are
-//! those of the project's generator (`chaos-tests/src/load/`), which these loops follow.
+//! Load generator for the third-party systems.
+//!
+//! Heliograph is benchmarked with its own generator in `chaos-tests/src/load/`, which this module
+//! mirrors.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -13,37 +15,38 @@ use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
 use crate::{stats::LoadStats, resource_usage::{ResourceUsage, process_tree_usage}, message::{MessageHeader, MESSAGE_BYTES}, cluster::{ConsumableCluster, Consumers, NODES, Publisher}, results::LoadResult, wait::wait_until};
 
-/// The most publishing connections: four at each node, as many as the project's generator has.
+/// Maximum number of publishing connections: 4 per node, as in Heliograph's load generator.
 pub const MAX_SENDERS: u32 = 12;
-/// Messages that may wait for a publisher in the open loop; more means that the rate is not kept.
+/// Maximum number of messages queued per publisher in an open-loop test. A full queue means that
+/// the target rate is too high.
 const SEND_QUEUE_CAPACITY: usize = 100_000;
-/// How long answers and deliveries may take after the last message.
+/// Maximum time to wait for confirmations and deliveries after the last message is sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a load is.
+/// The way a load test paces its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadMode {
-    /// So many messages in flight: the next is sent when one is accepted.
+    /// Keeps this many messages in flight, sending a new one after each response.
     ClosedLoop(u32),
-    /// So many messages a second, whatever the answers.
+    /// Sends this many messages per second, regardless of responses.
     OpenLoop(u32),
 }
 
-/// One load.
+/// Parameters of one load test.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadPlan {
-    /// What.
+    /// Closed-loop or open-loop pacing.
     pub mode: LoadMode,
-    /// Mailboxes that messages go to, in turn.
+    /// Number of mailboxes, which receive messages in round-robin order.
     pub mailboxes: u32,
-    /// Not measured.
+    /// Unmeasured warm-up time.
     pub warm_up: Duration,
-    /// Measured.
+    /// Length of the measurement window.
     pub duration: Duration,
 }
 
 impl LoadPlan {
-    /// How many connections publish.
+    /// Returns the number of publishing connections.
     pub fn senders(&self) -> u32 {
         match self.mode {
             LoadMode::ClosedLoop(in_flight) => in_flight.clamp(1, MAX_SENDERS),
@@ -52,10 +55,11 @@ impl LoadPlan {
     }
 }
 
-/// Runs a load on a cluster that has its mailboxes.
+/// Runs a load test on a cluster whose mailboxes already exist.
 ///
 /// # Errors
-/// When a connection fails, the rate cannot be kept, or a message is not delivered.
+/// Returns an error if a connection fails, the target rate cannot be sustained, or a message is not
+/// delivered.
 pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<LoadResult> {
     let mut publishers = Vec::new();
     for number in 0..plan.senders() {
@@ -71,16 +75,16 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
     let drain_start = Instant::now();
     let joined = async {
         while let Some(joined) = senders.join_next().await {
-            joined.context("a sender failed")??;
+            joined.context("sender task failed")??;
         }
         anyhow::Ok(())
     };
-    tokio::time::timeout(DRAIN_TIMEOUT, joined).await.context("messages were not answered")??;
+    tokio::time::timeout(DRAIN_TIMEOUT, joined).await.context("timed out waiting for message confirmations")??;
     wait_for_delivery(&stats, &mut consumers.tasks, drain_start).await?;
     let Consumers { tasks, connections } = consumers;
     cluster.stop_consumers(connections).await?;
     drop(tasks);
-    wait_until("every mailbox is empty", async || Ok(cluster.stored_messages(plan.mailboxes).await? == 0))
+    wait_until("all mailboxes to be empty", async || Ok(cluster.stored_messages(plan.mailboxes).await? == 0))
         .await?;
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     let seconds = plan.duration.as_secs_f64();
@@ -94,13 +98,13 @@ pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<Lo
         deliver: stats.delivery_latency.summary(),
         generator_cores: generator,
         nodes_cores: nodes,
-        // Found out by who asked for the load.
+        // The caller measures the CPU use of unrelated processes.
         others_cores: None,
     })
 }
 
 impl LoadPlan {
-    /// What it is called in results.
+    /// Returns the name of the load test as shown in the results.
     pub fn name(&self) -> String {
         match self.mode {
             LoadMode::ClosedLoop(in_flight) => format!("{} x {in_flight}", self.mailboxes),
@@ -109,7 +113,7 @@ impl LoadPlan {
     }
 }
 
-/// Starts the senders; each ends when all that it sent is answered.
+/// Spawns the sender tasks. Each task ends when all of its messages have a response.
 fn spawn_senders<P: Publisher>(
     plan: LoadPlan,
     publishers: Vec<P>,
@@ -125,7 +129,7 @@ fn spawn_senders<P: Publisher>(
         let sender = LoadSender { number, senders, publisher, stats, mailboxes, filler };
         match plan.mode {
             LoadMode::ClosedLoop(in_flight) => {
-                // The remainder goes to the first ones.
+                // The first senders each take one extra message if the division has a remainder.
                 let window = in_flight / senders + u32::from(number < in_flight % senders);
                 tasks.spawn(sender.run_closed_loop(window));
             }
@@ -137,14 +141,14 @@ fn spawn_senders<P: Publisher>(
         }
     }
     if let LoadMode::OpenLoop(rate) = plan.mode {
-        ensure!(rate > 0, "a rate of nothing");
+        ensure!(rate > 0, "the send rate must be greater than 0");
         let stats = stats.clone();
         tasks.spawn_blocking(move || pace(rate, &stats, &queues));
     }
     Ok(tasks)
 }
 
-/// Waits until everything accepted was delivered and acknowledged.
+/// Waits until every accepted message has been delivered and acknowledged.
 async fn wait_for_delivery(
     stats: &LoadStats,
     consumers: &mut JoinSet<Result<()>>,
@@ -156,7 +160,7 @@ async fn wait_for_delivery(
     };
     while outstanding() > 0 {
         if let Some(joined) = consumers.try_join_next() {
-            joined.context("a consumer failed")??;
+            joined.context("consumer task failed")??;
         }
         if start.elapsed() > DRAIN_TIMEOUT {
             bail!("{} accepted messages were not delivered and acknowledged", outstanding());
@@ -166,7 +170,7 @@ async fn wait_for_delivery(
     Ok(())
 }
 
-/// What everybody had used when the measured time began.
+/// CPU usage of the generator and the nodes at the start of the measurement window.
 struct CpuSample {
     sampled_at: Instant,
     generator: ResourceUsage,
@@ -180,7 +184,8 @@ impl CpuSample {
         Ok(Self { sampled_at: Instant::now(), generator: own_usage()?, nodes })
     }
 
-    /// Cores that the generator and all nodes together used since.
+    /// Returns the average CPU cores used since this sample by the generator and by all nodes
+    /// together.
     fn cores_since(&self) -> Result<(f64, f64)> {
         let seconds = self.sampled_at.elapsed().as_secs_f64();
         let cores =
@@ -194,7 +199,7 @@ impl CpuSample {
     }
 }
 
-/// What this process alone has used: the servers are its children.
+/// Returns the resource usage of this process, excluding the servers that run as its children.
 fn own_usage() -> Result<ResourceUsage> {
     crate::resource_usage::process_usage(std::process::id())
 }
@@ -213,7 +218,7 @@ impl<P: Publisher> LoadSender<P> {
         let numbers = (u64::from(self.number)..).step_by(self.senders as usize);
         let mut responses = FuturesUnordered::new();
         for (sent, number) in (0..).zip(numbers) {
-            // Once the window is full, each answer makes room for a message.
+            // Once the window is full, wait for a response before sending the next message.
             if sent >= window {
                 let Some((sent, response)) = responses.next().await else { break };
                 self.stats.record_response(sent, response?);
@@ -231,7 +236,7 @@ impl<P: Publisher> LoadSender<P> {
         let mut responses = FuturesUnordered::new();
         loop {
             tokio::select! {
-                // What is due goes out before answers are counted.
+                // Send due messages before processing responses.
                 biased;
                 due = scheduled.recv() => match due {
                     Some((number, due)) => {
@@ -246,7 +251,7 @@ impl<P: Publisher> LoadSender<P> {
         self.drain_responses(responses).await
     }
 
-    /// Waits for the answers to the last messages.
+    /// Waits for all outstanding responses and records them.
     async fn drain_responses(
         &self,
         mut responses: FuturesUnordered<impl Future<Output = (Duration, Result<bool>)>>,
@@ -269,8 +274,8 @@ impl<P: Publisher> LoadSender<P> {
     }
 }
 
-/// Keeps the rate from a thread of its own: the async timer resolves only a millisecond, which
-/// would be most of the latency that is measured.
+/// Schedules messages at a fixed rate from a dedicated thread. Tokio's 1 ms timer resolution would
+/// dominate the measured latency.
 fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) -> Result<()> {
     for number in 0u64.. {
         let due = Duration::from_nanos(number * 1_000_000_000 / u64::from(rate));
@@ -279,11 +284,12 @@ fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) 
         }
         let wait = due.saturating_sub(stats.started_at.elapsed());
         if !wait.is_zero() {
-            // An early wake-up by a signal sends one message a little early.
+            // If a signal interrupts the wait, one message is sent slightly early, which is
+            // harmless.
             let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));
         }
         let queue = &queues[number as usize % queues.len()];
-        queue.try_send((number, due)).context("the rate cannot be kept")?;
+        queue.try_send((number, due)).context("cannot sustain the target rate: the send queue is full")?;
     }
     Ok(())
 }

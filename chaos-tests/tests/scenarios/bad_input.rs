@@ -1,5 +1,6 @@
-//! Bad input over real sockets gets its clear answer and disturbs nobody else: a conversation goes
-//! on in the background and is judged at the end.
+//! Checks that invalid input on real sockets gets a clear error and does not affect other clients.
+//!
+//! A normal workload runs in the background, and its history is checked at the end.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -23,19 +24,20 @@ use tokio::{
 
 use crate::support::assert_passed;
 
-/// How long an answer may take on a busy machine.
+/// Maximum time to wait for a response on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a socket that says nothing may stay: the server's own limits are 10 and 15 s.
+/// Maximum time for the server to close an idle socket. The server's own timeouts are 10 s and 15
+/// s.
 const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Sockets that say nothing, or not enough.
+/// Number of sockets per node that send nothing or an incomplete request.
 const IDLE_SOCKETS: usize = 150;
-/// What a node's heap may grow by under all of this. One body taken whole would be 100 MB.
+/// Maximum heap growth of a node during the test. Buffering one oversized body would take 100 MB.
 const MAX_HEAP_GROWTH_BYTES: u64 = 80 << 20;
 
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(5), Duration::from_secs(10));
 
-/// An answer to bytes that may be anything.
+/// The status and problem document of a response to a raw request.
 #[derive(Debug)]
 struct RawResponse {
     status: u16,
@@ -44,7 +46,10 @@ struct RawResponse {
 
 impl RawResponse {
     fn assert_problem(&self, status: u16, code: &str) -> Result<()> {
-        ensure!(self.status == status && self.problem["code"] == code, "{status} {code}: {self:?}");
+        ensure!(
+            self.status == status && self.problem["code"] == code,
+            "expected {status} {code}, got {self:?}"
+        );
         for field in ["type", "title", "detail"] {
             ensure!(self.problem[field].is_string(), "{field} is missing: {self:?}");
         }
@@ -53,17 +58,17 @@ impl RawResponse {
     }
 }
 
-/// Sends bytes and reads one answer. The server may stop reading at any time.
+/// Sends raw bytes and reads one response. The server may stop reading at any time.
 async fn send_raw(node: SocketAddr, bytes: &[u8]) -> Result<RawResponse> {
     let exchange = async {
         let stream = TcpStream::connect(node).await?;
         let (mut reader, mut writer) = stream.into_split();
-        // An error while writing means that the server has heard enough; its answer tells.
+        // A write error only means that the server stopped reading. The response is what matters.
         let write = async { writer.write_all(bytes).await.err() };
         let (_, response) = tokio::join!(write, read_response(&mut reader));
         response
     };
-    timeout(TIMEOUT, exchange).await.context("no answer in time")?
+    timeout(TIMEOUT, exchange).await.context("timed out waiting for a response")?
 }
 
 async fn read_response(reader: &mut (impl tokio::io::AsyncRead + Unpin)) -> Result<RawResponse> {
@@ -73,7 +78,8 @@ async fn read_response(reader: &mut (impl tokio::io::AsyncRead + Unpin)) -> Resu
         let head_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
         if let Some(end) = head_end {
             let head = std::str::from_utf8(&bytes[..end])?.to_ascii_lowercase();
-            let status = head.split(' ').nth(1).context("no status")?.parse()?;
+            let status =
+                head.split(' ').nth(1).context("the response has no status code")?.parse()?;
             let length = head
                 .lines()
                 .find_map(|line| line.strip_prefix("content-length:"))
@@ -84,13 +90,17 @@ async fn read_response(reader: &mut (impl tokio::io::AsyncRead + Unpin)) -> Resu
                 let has_problem_type = head.contains("content-type: application/problem+json");
                 ensure!(
                     has_problem_type || problem.is_null(),
-                    "a problem without its type: {head}"
+                    "the problem document has the wrong content type: {head}"
                 );
                 return Ok(RawResponse { status, problem });
             }
         }
         let read = reader.read(&mut chunk).await?;
-        ensure!(read > 0, "closed without an answer, after {} bytes", bytes.len());
+        ensure!(
+            read > 0,
+            "the connection closed after {} bytes, without a complete response",
+            bytes.len()
+        );
         bytes.extend_from_slice(&chunk[..read]);
     }
 }
@@ -135,7 +145,7 @@ async fn check_invalid_bodies(node: SocketAddr, key: &str) -> Result<()> {
         let preview: String = body.chars().take(80).collect();
         let response =
             send_raw(node, &post_request(SEND_PATH, key, &body)).await.context(preview.clone())?;
-        // A missing body has a length of 0 and may be called what it is.
+        // The server may also reject an empty body with 411 Length Required.
         if body.is_empty() && response.status == 411 {
             continue;
         }
@@ -208,7 +218,8 @@ async fn check_malformed_http(node: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// The answer comes although nothing of the body was sent, and also while all of it is.
+/// Checks that an oversized body gets 413, both before any of it is sent and while it is being
+/// sent.
 async fn check_oversized_bodies(node: SocketAddr, key: &str) -> Result<()> {
     const BODY_BYTES: usize = 100_000_000;
     let extra = format!("content-type: application/json\r\ncontent-length: {BODY_BYTES}\r\n\r\n");
@@ -233,14 +244,16 @@ async fn expect_close_code(socket: &mut WsClient, expected: u16) -> Result<()> {
             match socket.next().await {
                 Ok(_) => {}
                 Err(WireError::Closed { code }) => {
-                    ensure!(code == Some(expected), "closed with {code:?}, not {expected}");
+                    ensure!(code == Some(expected), "expected close code {expected}, got {code:?}");
                     return Ok(());
                 }
                 Err(error) => return Err(error.into()),
             }
         }
     };
-    timeout(TIMEOUT, closed).await.with_context(|| format!("not closed with {expected}"))?
+    timeout(TIMEOUT, closed)
+        .await
+        .with_context(|| format!("timed out waiting for close code {expected}"))?
 }
 
 async fn assert_key_rejected(node: SocketAddr, key: &str) -> Result<()> {
@@ -251,7 +264,7 @@ async fn assert_key_rejected(node: SocketAddr, key: &str) -> Result<()> {
         Err(WireError::UnexpectedResponse { body, .. }) => {
             ensure!(body["type"] == "auth_error" && body["code"] == "token_invalid", "{body}");
         }
-        other => anyhow::bail!("a wrong key got {other:?}"),
+        other => anyhow::bail!("expected the invalid API key to be rejected, got {other:?}"),
     }
     let mut socket = WsClient::connect_unauthenticated(DialOptions::new(node, TIMEOUT)).await?;
     socket.send(&json!({"type": "auth", "token": key})).await?;
@@ -259,22 +272,25 @@ async fn assert_key_rejected(node: SocketAddr, key: &str) -> Result<()> {
 }
 
 async fn check_invalid_keys(nodes: &[SocketAddr], device: &Device) -> Result<()> {
-    // Of another device, of the right shape, of no shape, huge.
+    // Try a well-formed but wrong API key, two malformed keys, and a huge key.
     let ending_in_a = format!("{}A", &device.api_key[..device.api_key.len() - 1]);
     let ending_in_b = format!("{}B", &device.api_key[..device.api_key.len() - 1]);
     let wrong_key = if ending_in_a == device.api_key { ending_in_b } else { ending_in_a };
     for key in [wrong_key.as_str(), "hg1_", "x", &"k".repeat(10_000)] {
-        assert_key_rejected(nodes[0], key).await.with_context(|| format!("{} bytes", key.len()))?;
+        assert_key_rejected(nodes[0], key)
+            .await
+            .with_context(|| format!("API key of {} bytes", key.len()))?;
     }
     let without_key = request_head("GET", "/api/v1/messages/receive/x", "", "\r\n");
     let without_key = without_key.replace("authorization: Bearer \r\n", "");
     send_raw(nodes[0], without_key.as_bytes()).await?.assert_problem(401, "token_missing")?;
 
-    // Of another device's mailbox.
+    // A valid API key must not give access to another device's mailbox.
     let reply = device.rest_client(nodes[1]).get("/api/v1/messages/receive/other", TIMEOUT).await?;
     ensure!(reply.status == StatusCode::FORBIDDEN && reply.code() == "forbidden", "{reply:?}");
 
-    // Revoked: the live socket at another node closes, no node takes the key any more.
+    // Revoking an API key closes its WebSocket on another node, and all nodes reject the key
+    // afterward.
     let revoked = register(&mut RestClient::new(nodes[1], None), "to-be-revoked", TIMEOUT).await?;
     let mut live =
         WsClient::connect(DialOptions::new(nodes[2], TIMEOUT), &revoked.api_key, AckMode::Explicit)
@@ -326,7 +342,7 @@ async fn check_invalid_frames(node: SocketAddr, device: &Device) -> Result<()> {
             other => anyhow::bail!("{frame}: {other:?}"),
         }
     }
-    // It lives: the next frame is served.
+    // The connection is still usable after the errors.
     let id = format!("alive-{}", node.port());
     let frame = json!({"type": "message", "recipient_id": "r", "content": "AA==",
         "message_id": id});
@@ -337,17 +353,17 @@ async fn check_invalid_frames(node: SocketAddr, device: &Device) -> Result<()> {
     expect_close_code(&mut socket, 1007).await?;
 
     let mut socket = WsClient::connect(dial, &device.api_key, AckMode::Explicit).await?;
-    // The server may close before all of it is written.
+    // The server may close the connection before the whole frame is written.
     let _ = socket.send_text("x".repeat(4 << 20)).await;
     match expect_close_code(&mut socket, 1009).await {
         Ok(()) => Ok(()),
-        // Our own half-written frame may make the close frame unreadable to this client.
+        // The client may fail to read the close frame because its own frame is only partly written.
         Err(error) if error.downcast_ref::<WireError>().is_some() => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Numbers at the ends of their range. A sum that does not fit is a panic: none must come of them.
+/// Checks that numbers at the limits of their range do not cause an overflow panic.
 async fn check_extreme_numbers(node: SocketAddr, device: &Device) -> Result<()> {
     const MAX: u64 = u64::MAX;
     let key = &device.api_key;
@@ -373,7 +389,7 @@ async fn check_extreme_numbers(node: SocketAddr, device: &Device) -> Result<()> 
     let reply = rest.post(path, &json!({"seqs": seqs}), TIMEOUT).await?;
     ensure!(reply.status == StatusCode::OK && reply.body["acknowledged"] == 0, "{reply:?}");
 
-    // A device that says it has what nobody sent gets what is sent.
+    // A device that claims to have received `u64::MAX` still gets new messages.
     let mut socket = WsClient::connect_unauthenticated(DialOptions::new(node, TIMEOUT)).await?;
     let auth = json!({"type": "auth", "token": key, "ack": "explicit", "received": seqs});
     socket.send(&auth).await?;
@@ -391,13 +407,13 @@ async fn check_extreme_numbers(node: SocketAddr, device: &Device) -> Result<()> 
             _ => {}
         }
     }
-    // Or it would be delivered to whatever connects next.
+    // Acknowledge the message so that it is not delivered to the next connection.
     let reply = rest.post(path, &json!({"message_ids": [id]}), TIMEOUT).await?;
     ensure!(reply.body["acknowledged"] == 1, "{reply:?}");
     Ok(())
 }
 
-/// Opens sockets that say nothing, half a request, or nothing after the upgrade.
+/// Opens sockets that send nothing, half a request, or nothing after a WebSocket upgrade.
 async fn open_idle_sockets(node: SocketAddr) -> Result<Vec<TcpStream>> {
     const UPGRADE: &str = "GET /ws HTTP/1.1\r\nhost: x\r\nupgrade: websocket\r\n\
         connection: upgrade\r\nsec-websocket-version: 13\r\n\
@@ -419,15 +435,15 @@ async fn open_idle_sockets(node: SocketAddr) -> Result<Vec<TcpStream>> {
     try_join_all(open).await
 }
 
-/// Waits until the server has closed each.
+/// Waits until the server has closed all of the given sockets.
 async fn wait_for_close(streams: Vec<TcpStream>) -> Result<()> {
     let drains = streams.into_iter().map(|mut stream| async move {
         let mut chunk = [0; 1024];
-        // An answer may come first; a reset is a close.
+        // The server may send a response first. A reset also counts as a close.
         while matches!(stream.read(&mut chunk).await, Ok(read) if read > 0) {}
     });
     let all = futures_util::future::join_all(drains);
-    timeout(IDLE_CLOSE_TIMEOUT, all).await.context("silent sockets are kept")?;
+    timeout(IDLE_CLOSE_TIMEOUT, all).await.context("the server did not close the idle sockets")?;
     Ok(())
 }
 
@@ -446,7 +462,7 @@ async fn bad_input_is_rejected_without_affecting_other_clients() -> Result<()> {
         scenario.cluster.keep_logs();
     }
     outcome?;
-    // Every node still runs as the process it was, and has not taken the bodies in.
+    // Every node must still be the same process and must not have buffered the large bodies.
     for (before, after) in before.iter().zip(heap_sizes(&scenario)?) {
         ensure!(
             after < before + MAX_HEAP_GROWTH_BYTES,
@@ -468,14 +484,14 @@ async fn run_all_checks(nodes: &[SocketAddr], device: &Device) -> Result<()> {
         check_invalid_bodies(nodes[0], &device.api_key).await.context("bodies"),
         check_invalid_headers(nodes[1], &device.api_key).await.context("headers"),
         check_malformed_http(nodes[2]).await.context("garbage"),
-        check_oversized_bodies(nodes[0], &device.api_key).await.context("huge bodies"),
+        check_oversized_bodies(nodes[0], &device.api_key).await.context("oversized bodies"),
         check_invalid_keys(nodes, device).await.context("keys"),
         check_extreme_numbers(nodes[1], device).await.context("numbers"),
     ];
     for node in nodes {
         outcomes.push(check_invalid_frames(*node, device).await.context("frames"));
     }
-    // All of them, not the first one alone.
+    // Report all failed checks, not only the first.
     let errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
     ensure!(errors.is_empty(), "{errors:#?}");
     Ok(())

@@ -1,4 +1,4 @@
-//! A test of the tests: runs in which a promise is broken on purpose must be judged broken.
+//! Verifies that the history checker detects deliberate violations of the delivery guarantees.
 
 use std::time::Duration;
 
@@ -16,19 +16,21 @@ use serde_json::json;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is lost never comes, so this is waited out: longer than a recipient needs to give a node up for another.
+/// Time to wait for deliveries, which always elapses because messages are lost. It is longer than a
+/// recipient needs to fail over to another node.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(5), Duration::from_secs(10));
 
-/// Somebody with the recipient's key takes messages away before it reads, and somebody slips in a
-/// message that is not of the run. The relay does nothing wrong; what the recipient sees is what
-/// it would see of a relay that loses and invents messages.
+/// Simulates a relay that loses and invents messages, and expects the checker to report both.
+///
+/// A client with the recipient's API key acknowledges messages before the recipient reads them.
+/// Another client sends a message that is not part of the workload.
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_lost_and_forged_messages() -> Result<()> {
-    // So many messages that each priority of the victim has some behind what is taken: else no gap shows. One
-    // recipient of each manner is enough.
+    // Each priority needs messages after the stolen ones, or no gap would show. One recipient of
+    // each kind is enough.
     let config = WorkloadConfig {
         mailboxes: 4,
         send_interval: Duration::from_millis(125),
@@ -54,7 +56,7 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     let Scenario { mut cluster, recorder, workload, .. } = scenario;
     let report = workload.finish_with_timeout(DELIVERY_TIMEOUT).await?;
     cluster.stop().await?;
-    ensure!(report.missing == stolen, "{report:?}, stolen {stolen}");
+    ensure!(report.missing == stolen, "expected {stolen} missing messages: {report:?}");
     let verdict = check(&recorder.history(), &EXPECTATION);
     ensure!(!verdict.passed(), "{verdict}");
     let lost = verdict
@@ -68,7 +70,7 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
         matches!(finding, Anomaly::Unexpected { mailbox: MailboxNumber(1), .. })
     };
     ensure!(verdict.anomalies().any(is_forged), "{verdict}");
-    // Nobody else was touched.
+    // No other mailbox may lose messages.
     let untouched = verdict.anomalies().all(|finding| {
         !matches!(finding, Anomaly::Lost { mailbox: MailboxNumber(number), .. } if *number > 0)
     });
@@ -76,7 +78,7 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     Ok(())
 }
 
-/// How many messages are taken.
+/// Maximum number of messages removed from the victim's mailbox.
 const MAX_STOLEN_MESSAGES: usize = 3;
 
 async fn steal_messages(attacker: &mut RestClient, victim: &str) -> Result<usize> {
@@ -84,10 +86,11 @@ async fn steal_messages(attacker: &mut RestClient, victim: &str) -> Result<usize
     let reply = attacker.get(&path, REQUEST_TIMEOUT).await?;
     let messages: Vec<DeliveredMessage> = serde_json::from_value(reply.body)?;
     let ids: Vec<_> = messages.iter().map(|message| message.message_id.clone()).collect();
-    ensure!(!ids.is_empty(), "there is nothing to steal");
+    ensure!(!ids.is_empty(), "the victim's mailbox should not be empty");
     let body = json!({"message_ids": ids});
     let reply = attacker.post("/api/v1/messages/acknowledge", &body, REQUEST_TIMEOUT).await?;
-    let acked = reply.body["acknowledged"].as_u64().context("no count")?;
+    let acked =
+        reply.body["acknowledged"].as_u64().context("the response has no `acknowledged` count")?;
     ensure!(acked == ids.len() as u64, "{reply:?}");
     Ok(ids.len())
 }

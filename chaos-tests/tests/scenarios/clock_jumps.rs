@@ -1,4 +1,4 @@
-//! The wall clocks of all nodes jump, by libfaketime.
+//! Tests wall clock jumps on all nodes, injected with libfaketime.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::read_metric;
 
-/// Far longer than anything here takes.
+/// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Long enough for every leader to check for expired data twice.
@@ -30,7 +30,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Returns `None` if libfaketime is missing, except in CI.
+    /// Starts the cluster. Returns `None` if libfaketime is missing, except in CI, where it is
+    /// required.
     async fn start(name: &'static str) -> Result<Option<Self>> {
         if find_libfaketime().is_none() && std::env::var_os("CI").is_none() {
             eprintln!("skipped: libfaketime is not installed");
@@ -73,7 +74,7 @@ impl Fixture {
         let body =
             json!({"recipient_id": "bob", "message_id": id, "content": "aGk=", "ttl_seconds": ttl});
         let accepted = self.post(1, "/api/v1/messages/send", body).await?;
-        let timestamp = accepted["timestamp"].as_u64().context("no timestamp")?;
+        let timestamp = accepted["timestamp"].as_u64().context("the response has no timestamp")?;
         let error = timestamp.abs_diff(unix_seconds().saturating_add_signed(offset));
         ensure!(error < 300, "the timestamp of {id} is off by {error} s");
         Ok(())
@@ -86,7 +87,9 @@ impl Fixture {
             let body = json!({"recipient_id": "bob", "message_id": format!("{name}-{node}"),
                 "file_data": "aGk=", "ttl_seconds": DAY_SECONDS});
             let accepted = self.post(node, "/api/v1/files/send", body).await?;
-            files.push(accepted["file_id"].as_str().context("no file id")?.to_owned());
+            files.push(
+                accepted["file_id"].as_str().context("the response has no file id")?.to_owned(),
+            );
         }
         Ok(files)
     }
@@ -153,14 +156,14 @@ async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
     for node in NODES {
         ensure!(
             fixture.cluster.has_clock_offset(node, 0).await?,
-            "node {node} sends a wrong Date header"
+            "node {node} sends an incorrect Date header"
         );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes about half a minute: .ci/night runs it"]
+#[ignore = "takes about 30 s; run by .ci/night"]
 async fn operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
     let Some(mut fixture) = Fixture::start("clocks-confirm").await? else { return Ok(()) };
     fixture.send("m-short", DAY_SECONDS, 0).await?;
@@ -184,7 +187,10 @@ async fn operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
     while fixture.pending_ids().await? != ["m-long", "m-during"]
         || fixture.count_stored(&old_files).await? > 0
     {
-        ensure!(Instant::now() < deadline, "expiry does not catch up");
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for old messages and files to expire"
+        );
         sleep(POLL_INTERVAL).await;
     }
 

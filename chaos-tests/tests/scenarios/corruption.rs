@@ -1,8 +1,10 @@
-//! Damage to the files of one node of three, under traffic: a flipped bit, a file cut short, an old
-//! chunk put back, into the log, the state database and the snapshots, and each time into a piece of a blob. Each is
-//! found, the node mends by itself, nothing accepted is lost, and nothing that was not sent is ever delivered.
+//! Corrupts the files of one of three nodes under traffic.
 //!
-//! A round has each damage once and each kind of file once; three rounds have every pair.
+//! The test flips a bit, truncates a file, or restores a stale page in the log, the state store or
+//! a snapshot. Each time it also corrupts a blob chunk. The node must detect and repair the
+//! corruption without losing accepted messages or delivering messages that were never sent.
+//!
+//! One round uses each corruption and each file kind once. Three rounds cover every combination.
 
 use std::{
     collections::BTreeMap,
@@ -27,21 +29,23 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{RunParams, assert_passed, read_metric, wait_for_metric};
 
-/// The node whose files are damaged.
+/// The node whose files are corrupted.
 const NODE: u16 = 3;
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(60), Duration::from_secs(30));
-/// Far longer than anything here takes.
+/// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The unit in which an old chunk is put back: that of the page cache.
+/// Size of a restored stale page, equal to the page cache's page size.
 const PAGE_BYTES: usize = 4096;
-/// The unit in which a snapshot is read.
+/// Block size in which snapshots are read.
 const SNAPSHOT_BLOCK_BYTES: usize = 64 * 1024;
-/// Where a file is damaged, in turn, in sixteenths of what is used of it: not every byte counts.
+/// Offsets to try corrupting, in sixteenths of a file's used length. Several are needed because
+/// some bytes are unused.
 const OFFSET_SIXTEENTHS: [usize; 7] = [9, 5, 12, 3, 14, 7, 1];
 
-/// Files as small, and checkpoints, snapshots and scrubs as often, that a short run has them all.
+/// Settings with small files and frequent checkpoints, snapshots and scrubs, so that a short run
+/// exercises all of them.
 const SETTINGS: [(&str, &str); 6] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "1s"),
@@ -51,52 +55,52 @@ const SETTINGS: [(&str, &str); 6] = [
     ("HELIOGRAPH_STORAGE__SCRUB_RATE", "64MiB"),
 ];
 
-/// Counts replicas that were found damaged, each to begin anew.
+/// Metric that counts replicas found corrupt, each of which is re-seeded.
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
-/// Counts what the scrub found.
+/// Metric that counts corruptions found by the scrubber.
 const SCRUB_CORRUPTIONS_METRIC: &str = "heliograph_cluster_scrub_corruptions_total";
 
-/// What is done to a file.
+/// A way to corrupt a file.
 #[derive(Clone, Copy, Debug)]
 enum Corruption {
-    /// A byte gets another bit.
+    /// Flips one bit.
     BitFlip,
-    /// What follows is gone.
+    /// Removes the end of the file.
     Truncation,
-    /// A chunk is as it was a while ago.
+    /// Replaces one page with an older version of that page.
     StalePage,
 }
 
 const CORRUPTIONS: [Corruption; 3] =
     [Corruption::BitFlip, Corruption::Truncation, Corruption::StalePage];
 
-/// A kind of file, and what a node that starts on a damaged one says when it has found it.
+/// A kind of data file, and the message that a node logs when it finds such a file corrupt.
 struct FileKind {
     name: &'static str,
     directory: &'static str,
     suffix: &'static str,
-    /// How much of its beginning is damaged.
+    /// Only the first `max_offset` bytes of the file may be corrupted.
     max_offset: usize,
     expected_log: &'static str,
 }
 
 const FILE_KINDS: [FileKind; 3] = [
     FileKind {
-        name: "a segment of the log",
+        name: "a log segment",
         directory: "log",
         suffix: ".log",
         max_offset: usize::MAX,
         expected_log: "log is corrupt",
     },
     FileKind {
-        name: "the state database",
+        name: "the state store",
         directory: "state",
         suffix: "db",
         max_offset: usize::MAX,
         expected_log: "state store is unreadable",
     },
-    // At its ends a snapshot is looked at by the start, in between by the scrub and whoever reads it:
-    // there it may be replaced before.
+    // Corrupt only the first block, because startup checks only a snapshot's ends. The snapshot
+    // might be replaced before a scrub or a read reaches its middle.
     FileKind {
         name: "a snapshot",
         directory: "snapshots",
@@ -109,14 +113,14 @@ const FILE_KINDS: [FileKind; 3] = [
 type FileContents = BTreeMap<PathBuf, Vec<u8>>;
 
 impl FileKind {
-    /// Its files with something in them, the one with the most first: what is in an old segment may
-    /// not be needed any more.
+    /// Returns the nonempty files of this kind, fullest first, because an old segment may no longer
+    /// be needed.
     fn files(&self, data_dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(data_dir.join(self.directory))? {
             let path = entry?.path();
             if path.is_file() && path.to_string_lossy().ends_with(self.suffix) {
-                // A running node may have removed it meanwhile.
+                // A running node may have deleted the file since it was listed.
                 files.extend(fs::read(&path).ok().map(|content| (path, content)));
             }
         }
@@ -126,13 +130,15 @@ impl FileKind {
     }
 }
 
-/// How much of a file is not the zeros that were set aside for more.
+/// Returns the length of `content` without its preallocated trailing zeros.
 fn used_len(content: &[u8]) -> usize {
     content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// `sound`, damaged at `part` sixteenths of its first `reach` bytes; `None` where there is nothing to
-/// damage so.
+/// Returns a copy of `original` that is corrupted at `sixteenths`/16 of its first `max_offset`
+/// bytes.
+///
+/// Returns `None` if the corruption would change nothing.
 fn corrupt_bytes(
     original: &[u8],
     before: &[u8],
@@ -146,10 +152,11 @@ fn corrupt_bytes(
         Corruption::BitFlip => *content.get_mut(offset)? ^= 0x20,
         Corruption::Truncation => content.truncate(offset),
         Corruption::StalePage => {
-            // What was not written yet was zeros.
+            // Parts of the file that were not yet written contained zeros.
             let mut before = before.to_vec();
             before.resize(original.len(), 0);
-            // Of a small file a part: all of it would be a whole file of an earlier time.
+            // Restore at most half of a small file. Restoring all of it would give a valid older
+            // file.
             let page_bytes = PAGE_BYTES.min(used_len(original) / 2).max(1);
             let page_range = |number: usize| {
                 number * page_bytes..((number + 1) * page_bytes).min(original.len())
@@ -165,13 +172,14 @@ fn corrupt_bytes(
     (content != original).then_some(content)
 }
 
-/// The group of a snapshot, which its name tells.
+/// Returns the Raft group of a snapshot, parsed from its file name.
 fn snapshot_group(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?.strip_suffix(".snapshot")?;
     Some(name.split_once('-')?.0)
 }
 
-/// The file as it was; for a snapshot the one of its group.
+/// Returns the earlier version of `file`. For a snapshot, returns the earlier snapshot of the same
+/// Raft group.
 fn find_old_version<'a>(files: &'a FileContents, file: &Path) -> Option<(&'a Path, &'a [u8])> {
     let group = snapshot_group(file);
     let is_match = |path: &Path| path == file || (group.is_some() && snapshot_group(path) == group);
@@ -179,15 +187,17 @@ fn find_old_version<'a>(files: &'a FileContents, file: &Path) -> Option<(&'a Pat
     found.map(|(path, content)| (path.as_path(), &content[..]))
 }
 
-/// Where `heliograph verify` finds damage that costs something in the stopped node's data: what was
-/// damaged before in a part of the log that nobody needs any more costs nothing.
+/// Returns the files of the stopped node in which `heliograph verify` finds corruption of needed
+/// data.
+///
+/// Corruption in obsolete parts of the log is ignored.
 fn find_harmful_corruption(cluster: &LocalCluster) -> Result<Vec<PathBuf>> {
     let mut command = Command::new(cluster.initial_binary()?);
     command.arg("verify").arg(&cluster.node(NODE)?.data_dir).args(["--output", "json"]);
     let output = command.output()?;
     let report: Value = serde_json::from_slice(&output.stdout)
         .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
-    let found = report["damage"].as_array().context("verify tells of damage")?;
+    let found = report["damage"].as_array().context("the verify report has no `damage` array")?;
     let harmful = found.iter().filter_map(|found| {
         let path = PathBuf::from(found["path"].as_str()?);
         let is_needed = found["groups"].as_array().is_some_and(|groups| !groups.is_empty());
@@ -196,7 +206,8 @@ fn find_harmful_corruption(cluster: &LocalCluster) -> Result<Vec<PathBuf>> {
     Ok(harmful.collect())
 }
 
-/// Damages a file of this kind of the stopped node where it costs something.
+/// Corrupts needed data in one of the stopped node's files of the given kind, and returns the
+/// file's path.
 fn corrupt_file(
     cluster: &LocalCluster,
     kind: &FileKind,
@@ -207,7 +218,7 @@ fn corrupt_file(
     for (path, original) in kind.files(data_dir)? {
         let old_version = find_old_version(before, &path);
         if snapshot_group(&path).is_some() && old_version.is_none_or(|(before, _)| before == path) {
-            continue; // nothing to put back
+            continue; // There is no older snapshot to restore from.
         }
         for sixteenths in OFFSET_SIXTEENTHS {
             let old_version = old_version.map_or(&[][..], |(_, content)| content);
@@ -224,11 +235,13 @@ fn corrupt_file(
             fs::write(&path, &original)?;
         }
     }
-    bail!("no place where {corruption:?} costs something")
+    bail!("found no offset at which {corruption:?} affects needed data")
 }
 
-/// Damages a piece of a blob that the stopped node is to have, with nothing where an old chunk would be: pieces do not
-/// change. Answers which, and how it was.
+/// Corrupts a blob chunk that the stopped node needs, and returns the chunk's path and original
+/// content.
+///
+/// Chunks never change, so a stale page is simulated with zeros.
 fn corrupt_blob_chunk(
     cluster: &LocalCluster,
     corruption: Corruption,
@@ -237,38 +250,44 @@ fn corrupt_blob_chunk(
         let replicas = cluster.read_digests(NODE)?;
         anyhow::Ok(replicas.iter().map(|replica| replica.missing_blobs).sum::<u64>())
     };
-    // What was sent last may not have come here yet.
+    // The most recent blobs may not have reached this node yet.
     let missing_before = count_missing()?;
     let mut chunks = Vec::new();
     for group in fs::read_dir(cluster.node(NODE)?.data_dir.join("blobs"))? {
         chunks.extend(fs::read_dir(group?.path())?.collect::<Result<Vec<_>, _>>()?);
     }
-    // The oldest first, which wait all the time: one that is acknowledged meanwhile nobody fetches anew.
+    // Try the oldest chunks first, because they stay pending. A chunk whose message is acknowledged
+    // would never be fetched again.
     chunks.sort_by_key(fs::DirEntry::file_name);
     for path in chunks.iter().map(fs::DirEntry::path) {
         let original = fs::read(&path)?;
         let content = corrupt_bytes(&original, &[], corruption, OFFSET_SIXTEENTHS[0], usize::MAX);
-        fs::write(&path, content.context("a piece can be damaged in each manner")?)?;
-        // What nobody holds any more costs nothing.
+        fs::write(&path, content.context("every kind of corruption should change a chunk")?)?;
+        // Skip chunks that no replica references anymore.
         if count_missing()? > missing_before {
             return Ok((path, original));
         }
         fs::write(&path, original)?;
     }
-    bail!("the node has no blob")
+    bail!("the node has no referenced blob chunk")
 }
 
-/// Waits until the node has fetched the piece anew.
+/// Waits until the node has fetched an intact copy of the chunk.
 async fn wait_for_chunk_repair((path, original): (PathBuf, Vec<u8>)) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     while !fs::read(&path).is_ok_and(|content| content == original) {
-        ensure!(Instant::now() < deadline, "{} is not fetched anew", path.display());
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for {} to be repaired",
+            path.display()
+        );
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Waits until the node has snapshots, and answers the files of all kinds.
+/// Waits until the node has a snapshot, then returns the contents of its log, state store and
+/// snapshot files.
 async fn wait_for_files(data_dir: &Path) -> Result<FileContents> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -277,13 +296,13 @@ async fn wait_for_files(data_dir: &Path) -> Result<FileContents> {
         if !snapshots.is_empty() {
             return Ok(log?.into_iter().chain(state?).chain(snapshots).collect());
         }
-        ensure!(Instant::now() < deadline, "no snapshot is written");
+        ensure!(Instant::now() < deadline, "timed out waiting for the first snapshot");
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until the node has a snapshot of a group of which there was another one before. A replica that
-/// begins anew has none at first.
+/// Waits until the node has replaced one of its snapshots with a newer one. A re-seeded replica
+/// initially has no snapshot.
 async fn wait_for_newer_snapshot(data_dir: &Path, before: &mut FileContents) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -297,23 +316,24 @@ async fn wait_for_newer_snapshot(data_dir: &Path, before: &mut FileContents) -> 
         if has_newer {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "no snapshot is replaced");
+        ensure!(Instant::now() < deadline, "timed out waiting for a newer snapshot");
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until the node's log says this, from a place on.
+/// Waits until the node's log contains `expected` after `log_offset`.
 async fn wait_for_log(cluster: &LocalCluster, log_offset: usize, expected: &str) -> Result<()> {
     let path = &cluster.node(NODE)?.log;
     let deadline = Instant::now() + TIMEOUT;
     while !String::from_utf8_lossy(&fs::read(path)?[log_offset..]).contains(expected) {
-        ensure!(Instant::now() < deadline, "node {NODE} does not say that {expected}");
+        ensure!(Instant::now() < deadline, "timed out waiting for node {NODE} to log: {expected}");
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Damages a file of this kind while the node is down; it must find that, and mend.
+/// Corrupts a file while the node is stopped, then checks that the restarted node detects and
+/// repairs it.
 async fn corrupt_stopped_node(
     scenario: &mut Scenario,
     kind: &FileKind,
@@ -332,8 +352,8 @@ async fn corrupt_stopped_node(
     let traffic_done = started.elapsed();
     scenario.inject(Fault::Stop { node: NODE }).await?;
     let unrepaired = find_harmful_corruption(&scenario.cluster)?;
-    ensure!(unrepaired.is_empty(), "what was damaged before has not mended: {unrepaired:?}");
-    // Before the rows are damaged that tell who holds it.
+    ensure!(unrepaired.is_empty(), "earlier corruption was not repaired: {unrepaired:?}");
+    // Corrupt the chunk first, while the rows that reference it are still intact.
     let chunk = corrupt_blob_chunk(&scenario.cluster, corruption)?;
     let path = corrupt_file(&scenario.cluster, kind, corruption, before)?;
     let log_offset = fs::read(&log)?.len();
@@ -346,12 +366,12 @@ async fn corrupt_stopped_node(
     }
     wait_for_chunk_repair(chunk).await?;
     let detected = started.elapsed();
-    // The scrub finds damage in a sealed segment after the node was ready: it is not, until it has
-    // mended.
+    // The scrubber may find corruption in a closed segment only after startup. The node is then not
+    // ready until the repair is complete.
     scenario.cluster.wait_ready(NODE).await?;
     eprintln!(
-        "{corruption:?} of {}, {}: flowed {traffic_done:.1?}, damaged {corrupted:.1?}, ready {ready:.1?}, \
-         found {detected:.1?}, mended {:.1?}",
+        "{corruption:?} of {}, {}: traffic done {traffic_done:.1?}, corrupted {corrupted:.1?}, \
+         ready {ready:.1?}, detected {detected:.1?}, repaired {:.1?}",
         kind.name,
         path.strip_prefix(&data_dir)?.display(),
         started.elapsed()
@@ -359,14 +379,15 @@ async fn corrupt_stopped_node(
     Ok(())
 }
 
-/// Flips bits all over what was last written to the log of the running node, since much of it may not be
-/// needed any more: the scrub finds them, and the replicas concerned begin anew.
+/// Flips bits throughout the running node's newest log segment, since much of it may be obsolete.
+///
+/// The scrubber must detect the corruption, and the affected replicas must be re-seeded.
 async fn corrupt_running_node(scenario: &mut Scenario) -> Result<()> {
     let replicas = read_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, "").await?;
     let corruptions = read_metric(&scenario.cluster, NODE, SCRUB_CORRUPTIONS_METRIC, "").await?;
     let mut files = FILE_KINDS[0].files(&scenario.cluster.node(NODE)?.data_dir)?;
     files.sort();
-    let (path, content) = files.last().context("a log has files")?;
+    let (path, content) = files.last().context("the log directory has no segment files")?;
     let file = fs::File::options().write(true).open(path)?;
     for offset in (0..used_len(content)).skip(PAGE_BYTES).step_by(PAGE_BYTES) {
         file.write_all_at(&[content[offset] ^ 0x20], offset as u64)?;
@@ -375,7 +396,10 @@ async fn corrupt_running_node(scenario: &mut Scenario) -> Result<()> {
     wait_for_metric(&scenario.cluster, NODE, SCRUB_CORRUPTIONS_METRIC, corruptions + 1.0).await?;
     wait_for_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, replicas + 1.0).await?;
     scenario.cluster.wait_ready(NODE).await?;
-    eprintln!("under the running node: found by the scrub, {:.1?}", started.elapsed());
+    eprintln!(
+        "corruption on the running node: detected by the scrubber and repaired in {:.1?}",
+        started.elapsed()
+    );
     Ok(())
 }
 
@@ -387,7 +411,7 @@ async fn corruption_in_each_file_kind_is_detected_and_repaired() -> Result<()> {
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     let config = WorkloadConfig { parked_blobs: 4, ..WorkloadConfig::light() };
     let mut scenario = Scenario::start(options, config).await?;
-    // What is put back is of this time.
+    // Stale pages are restored from the file contents captured here.
     let mut before = wait_for_files(&scenario.cluster.node(NODE)?.data_dir.clone()).await?;
     for round in 0..run.rounds as usize {
         for (number, corruption) in CORRUPTIONS.into_iter().enumerate() {

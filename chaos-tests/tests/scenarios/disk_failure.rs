@@ -1,5 +1,7 @@
-//! Disks that fail under a running node: it leads no more, says so, serves its clients through the
-//! others, and comes back by itself once the disk is well.
+//! Tests disk failures on a running node.
+//!
+//! The node must give up its leaderships, report the failure, serve its clients through other
+//! nodes, and recover automatically once the disk works again.
 
 use std::time::Duration;
 
@@ -22,20 +24,19 @@ use crate::support::{RunParams, assert_passed, wait_for_not_ready};
 
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(60), Duration::from_secs(15));
-/// Far longer than anything here takes.
+/// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What happens to disks, by the rules of `preload/powercut.c`.
+/// Disk faults as pairs of a description and a rule for `preload/powercut.c`.
 const FAULTS: [(&str, &str); 4] = [
     ("the log's fdatasync fails once", "sync log/*.log EIO count=1"),
     ("the file system is full", "grow * ENOSPC"),
-    ("the file system turns read-only", "modify * EROFS"),
-    ("the state database's sync fails once", "sync state/db EIO count=1"),
+    ("the file system becomes read-only", "modify * EROFS"),
+    ("the state store's sync fails once", "sync state/db EIO count=1"),
 ];
 
-/// A client that knows no other node is served by this one: each of its messages, to mailboxes of
-/// many shards, is accepted.
+/// Asserts that a client connected only to `node` can send messages to mailboxes on many shards.
 async fn assert_accepts_messages(scenario: &Scenario, node: u16) -> Result<()> {
     let address = scenario.cluster.node(node)?.http;
     let name = format!("guest-{}", rand::random::<u32>());
@@ -45,7 +46,10 @@ async fn assert_accepts_messages(scenario: &Scenario, node: u16) -> Result<()> {
         let body = json!({"recipient_id": format!("nobody-{number}"),
             "message_id": format!("m-{number}"), "content": "AA=="});
         let reply = rest.post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await?;
-        ensure!(reply.status == StatusCode::ACCEPTED, "message {number}: {reply:?}");
+        ensure!(
+            reply.status == StatusCode::ACCEPTED,
+            "message {number} was not accepted: {reply:?}"
+        );
     }
     Ok(())
 }
@@ -59,7 +63,7 @@ async fn assert_alive(scenario: &Scenario, node: u16) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute or more: .ci/night runs it"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let mut scenario = Scenario::start(
@@ -70,17 +74,17 @@ async fn node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Res
     for round in 0..run.rounds {
         for (number, (description, rules)) in FAULTS.iter().enumerate() {
             scenario.run_traffic(Duration::from_millis(run.rng.random_range(500..2000))).await?;
-            // Each node leads some shards, and follows in the others.
+            // Rotate through the nodes. Each node leads some shards and follows in the others.
             let node = 1 + (round as u16 + number as u16) % 3;
             eprintln!("node {node}: {description}");
             let started = Instant::now();
             scenario.inject(Fault::Disk { nodes: vec![node], rules: (*rules).to_owned() }).await?;
             let is_persistent = !rules.contains("count=");
             scenario.cluster.disk(node)?.wait_triggered(TIMEOUT).await?;
-            eprintln!("  met after {:?}", started.elapsed());
+            eprintln!("  fault triggered after {:?}", started.elapsed());
             if is_persistent {
                 wait_for_not_ready(&scenario.cluster, node, "disk").await?;
-                eprintln!("  said so after {:?}", started.elapsed());
+                eprintln!("  node reported not ready after {:?}", started.elapsed());
                 assert_alive(&scenario, node).await?;
                 assert_accepts_messages(&scenario, node).await?;
                 scenario.run_traffic(Duration::from_secs(2)).await?;
@@ -88,10 +92,13 @@ async fn node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Res
             let repaired = Instant::now();
             scenario.inject(Fault::RepairDisk { nodes: vec![node] }).await?;
             eprintln!("  ready {:?} after the repair", repaired.elapsed());
-            ensure!(scenario.cluster.is_running(node), "node {node} was started anew by somebody");
+            ensure!(
+                scenario.cluster.is_running(node),
+                "node {node} should recover without its process exiting"
+            );
         }
     }
-    // What a failed sync lost must have been written again, not trusted: the power shows it.
+    // A power cut reveals whether the nodes rewrote the data that a failed sync lost.
     let cut =
         Fault::PowerCut { nodes: vec![1, 2, 3], unsynced: UnsyncedWrites::Lost, seed: run.seed };
     scenario.inject(cut).await?;

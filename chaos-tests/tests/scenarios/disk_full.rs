@@ -1,10 +1,12 @@
-//! Disks that fill up: each node has a small file system of its own. A node that is short of space
-//! says so and leads nothing; when all are, new messages are refused before a disk is full, what is
-//! there is read and acknowledged, and with space everything goes on by itself. Nothing accepted is
+//! Tests nodes that run low on disk space, each on its own small file system.
+//!
+//! A node that is low on space reports it and gives up its leaderships. When all nodes are low,
+//! they reject new messages before any disk is full, but stored messages can still be read and
+//! acknowledged. The cluster resumes automatically when space is added, and no accepted message is
 //! lost.
 //!
-//! The file systems are mounted in namespaces of their own, without privilege; where the system
-//! refuses them the trial says so and shows nothing.
+//! The file systems are mounted in unprivileged namespaces. The test is skipped if the system does
+//! not allow that.
 
 use std::{
     collections::BTreeSet,
@@ -27,21 +29,21 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::read_metric;
 
-/// Far longer than anything here takes.
+/// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: [u16; 3] = [1, 2, 3];
 
 const MIB: u64 = 1 << 20;
-/// A node's file system, at first and in the end.
+/// Initial and enlarged size of each node's file system, in MiB.
 const DISK_SIZES_MIB: [u64; 2] = [192, 640];
-/// `storage.min-free-disk`. Free space is looked at every two seconds: at what an unoptimised
-/// cluster takes in, far less than this comes in between.
+/// Value of `storage.min-free-disk` in MiB. Free space is checked every 2 s, and a debug build
+/// writes far less than this between checks.
 const MIN_FREE_MIB: u64 = 80;
-/// Of a message: base64 of three quarters of it.
+/// Length of each message's Base64 content in bytes. The decoded content is 25% smaller.
 const CONTENT_BYTES: usize = 64 << 10;
-/// Enough that each shard has some.
+/// Number of mailboxes, enough for every shard to have some.
 const MAILBOXES: usize = 48;
 
 const SETTINGS: [(&str, &str); 5] = [
@@ -54,7 +56,8 @@ const SETTINGS: [(&str, &str); 5] = [
 const FREE_BYTES_METRIC: &str = "heliograph_cluster_disk_free_bytes";
 const FAIL_SAFE_METRIC: &str = "heliograph_cluster_fail_safe";
 
-/// A program that runs the product's and gives each node that it serves a file system of its own.
+/// Writes a wrapper script for `heliograph` that mounts a private tmpfs as each node's data
+/// directory.
 fn write_tmpfs_wrapper() -> Result<PathBuf> {
     let path = run_directory()?.join(format!("own-disk-{}", std::process::id()));
     let text = format!(
@@ -75,7 +78,7 @@ fn write_tmpfs_wrapper() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Why there are no own file systems; `None` where there are.
+/// Returns the reason why a private tmpfs cannot be mounted, or `None` if it can.
 fn tmpfs_unavailable_reason() -> Option<String> {
     let mut probe = Command::new("unshare");
     probe.args(["--user", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "tmpfs", "/mnt"]);
@@ -86,14 +89,15 @@ fn tmpfs_unavailable_reason() -> Option<String> {
     }
 }
 
-/// A file that takes space on a node's disk, as its processes see it.
+/// Returns the path of a file that is used to fill a node's disk, inside the node's mount
+/// namespace.
 fn ballast_path(cluster: &LocalCluster, node: u16) -> Result<PathBuf> {
     let node = cluster.node(node)?;
     let data = node.data_dir.strip_prefix("/")?;
     Ok(Path::new("/proc").join(node.pid.to_string()).join("root").join(data).join("ballast"))
 }
 
-/// Gives all nodes a larger disk.
+/// Enlarges the file system of every node.
 fn enlarge_disks(cluster: &LocalCluster) -> Result<()> {
     for id in NODES {
         let node = cluster.node(id)?;
@@ -107,7 +111,7 @@ fn enlarge_disks(cluster: &LocalCluster) -> Result<()> {
     Ok(())
 }
 
-/// Who sends, to whom, and what was accepted and not acknowledged.
+/// The test's sender and recipients, and the messages that are accepted but not yet acknowledged.
 struct Traffic {
     addresses: Vec<SocketAddr>,
     sender: Device,
@@ -130,7 +134,7 @@ impl Traffic {
         Ok(Self { addresses, sender, recipients, content, sent: 0, unacked: BTreeSet::new() })
     }
 
-    /// Sends one message to this mailbox by this node; answers the status and the code of a problem.
+    /// Sends one message to `mailbox` and returns the response status and error code.
     async fn send(
         &mut self,
         mailbox: usize,
@@ -151,24 +155,24 @@ impl Traffic {
         self.sender.rest_client(self.addresses[usize::from(node) - 1])
     }
 
-    /// Sends to all mailboxes by this node; answers how many were accepted. What is refused is
-    /// refused as the documentation says.
+    /// Sends one message to every mailbox through `node` and returns how many were accepted. Fails
+    /// on any undocumented rejection.
     async fn send_round(&mut self, node: u16) -> Result<usize> {
         let (mut rest, mut accepted) = (self.rest(node), 0);
         for mailbox in 0..MAILBOXES {
             match self.send(mailbox, &mut rest).await? {
                 (StatusCode::ACCEPTED, _) => accepted += 1,
                 (StatusCode::SERVICE_UNAVAILABLE, code) if code == "overloaded" => {}
-                // Leaderships move while nodes turn short, one after the other.
+                // Leaderships move as the nodes run low on space one after another.
                 (StatusCode::SERVICE_UNAVAILABLE, code) if code == "unavailable" => {}
-                other => anyhow::bail!("a message was answered {other:?}"),
+                other => anyhow::bail!("unexpected response to a message: {other:?}"),
             }
         }
         Ok(accepted)
     }
 
-    /// Sends, by these nodes in turn, until as many of the mailboxes as that take something. Who is
-    /// refused while leaders change tries again.
+    /// Sends rounds of messages through `nodes` in turn until exactly `expected` mailboxes accept
+    /// one. Repeating covers rejections during leader changes.
     async fn send_until_accepted(
         &mut self,
         nodes: &[u16],
@@ -181,25 +185,28 @@ impl Traffic {
             if accepted == expected {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "{phase}: {accepted} mailboxes take messages");
+            ensure!(
+                Instant::now() < deadline,
+                "{phase}: timed out with {accepted} mailboxes accepting messages"
+            );
             sleep(POLL_INTERVAL).await;
         }
-        unreachable!("rounds go on until the deadline")
+        unreachable!("the loop ends only on success or at the deadline")
     }
 
-    /// What is in a mailbox, at most so many, read by this node.
+    /// Returns the ids of up to `limit` messages in a mailbox, read through `node`.
     async fn read(&self, node: u16, mailbox: usize, limit: usize) -> Result<Vec<String>> {
         let device = &self.recipients[mailbox];
         let path = format!("/api/v1/messages/receive/{}?limit={limit}", device.id);
         let mut rest = device.rest_client(self.addresses[usize::from(node) - 1]);
         let reply = rest.get(&path, REQUEST_TIMEOUT).await?;
         ensure!(reply.status == StatusCode::OK, "{reply:?}");
-        let messages = reply.body.as_array().context("messages")?;
+        let messages = reply.body.as_array().context("the response is not an array of messages")?;
         let id = |message: &Value| Some(message["message_id"].as_str()?.to_owned());
-        messages.iter().map(|message| id(message).context("a message has an id")).collect()
+        messages.iter().map(|message| id(message).context("a message has no id")).collect()
     }
 
-    /// Acknowledges what was read.
+    /// Acknowledges the given messages through `node`.
     async fn acknowledge(&mut self, node: u16, mailbox: usize, ids: &[String]) -> Result<()> {
         let device = &self.recipients[mailbox];
         let mut rest = device.rest_client(self.addresses[usize::from(node) - 1]);
@@ -213,7 +220,8 @@ impl Traffic {
         Ok(())
     }
 
-    /// Reads and acknowledges everything by this node; all that was accepted must be there.
+    /// Reads and acknowledges all messages through `node`, and checks that no accepted message is
+    /// missing.
     async fn drain(&mut self, node: u16) -> Result<()> {
         for mailbox in 0..MAILBOXES {
             loop {
@@ -224,12 +232,12 @@ impl Traffic {
                 self.acknowledge(node, mailbox, &ids).await?;
             }
         }
-        ensure!(self.unacked.is_empty(), "accepted and lost: {:?}", self.unacked);
+        ensure!(self.unacked.is_empty(), "accepted messages were lost: {:?}", self.unacked);
         Ok(())
     }
 }
 
-/// Waits until a node leads nothing, or something.
+/// Waits until the number of Raft groups that `node` leads satisfies `predicate`.
 async fn wait_for_leader_count(
     cluster: &mut LocalCluster,
     node: u16,
@@ -243,12 +251,15 @@ async fn wait_for_leader_count(
         if leader_count.is_some_and(predicate) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "node {node} leads {leader_count:?} groups");
+        ensure!(
+            Instant::now() < deadline,
+            "timed out while node {node} leads {leader_count:?} groups"
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until the operators' status says that all is not well; it says more while leaders change.
+/// Waits until the cluster status is `degraded`. The status may be worse while leaders change.
 async fn wait_for_degraded(cluster: &mut LocalCluster) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -256,16 +267,19 @@ async fn wait_for_degraded(cluster: &mut LocalCluster) -> Result<()> {
         if health == "degraded" {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "operators are told that the cluster is {health}");
+        ensure!(
+            Instant::now() < deadline,
+            "expected the cluster to be degraded, but it is {health}"
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute or more: .ci/night runs it"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn low_disk_space_rejects_messages_until_space_is_added() -> Result<()> {
     if let Some(reason) = tmpfs_unavailable_reason() {
-        eprintln!("nothing is shown: the system gives no own file systems: {reason}");
+        eprintln!("skipped: cannot mount a private tmpfs: {reason}");
         return Ok(());
     }
     let mut options = ClusterOptions::three_nodes("low-space");
@@ -281,9 +295,10 @@ async fn low_disk_space_rejects_messages_until_space_is_added() -> Result<()> {
 
 async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
     let mut traffic = Traffic::start(cluster).await?;
-    traffic.send_until_accepted(&NODES, MAILBOXES, "nobody is short").await?;
+    traffic.send_until_accepted(&NODES, MAILBOXES, "no node is low on space").await?;
 
-    // One node is short: it leads nothing, says so, and serves its clients through the others.
+    // A node that is low on space gives up its leaderships, reports the problem, and serves its
+    // clients through other nodes.
     let node = 2;
     let started = Instant::now();
     let target_used = (DISK_SIZES_MIB[0] - MIN_FREE_MIB / 2) * MIB;
@@ -293,28 +308,38 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
     fs::write(ballast_path(cluster, node)?, vec![1; (target_used - used) as usize])?;
     wait_for_leader_count(cluster, node, |groups| groups == 0).await?;
     wait_for_degraded(cluster).await?;
-    traffic.send_until_accepted(&[node], MAILBOXES, "its clients are served by the others").await?;
+    traffic.send_until_accepted(&[node], MAILBOXES, "one node is low on space").await?;
     let reply =
         RestClient::new(cluster.node(node)?.http, None).get("/readyz", REQUEST_TIMEOUT).await?;
-    ensure!(reply.status == StatusCode::OK, "it stays ready: {reply:?}");
-    eprintln!("one node short: leads nothing after {:?}", started.elapsed());
+    ensure!(
+        reply.status == StatusCode::OK,
+        "a node that is low on space should stay ready: {reply:?}"
+    );
+    eprintln!(
+        "the node that is low on space gave up all leaderships after {:?}",
+        started.elapsed()
+    );
     fs::remove_file(ballast_path(cluster, node)?)?;
     wait_for_leader_count(cluster, node, |groups| groups > 0).await?;
 
-    // All fill up by what they are sent.
+    // Keep sending until all nodes are low on space.
     let started = Instant::now();
-    traffic.send_until_accepted(&NODES, 0, "all turn short").await?;
-    eprintln!("all refuse after {:?}, {} accepted", started.elapsed(), traffic.unacked.len());
+    traffic.send_until_accepted(&NODES, 0, "all nodes are low on space").await?;
+    eprintln!(
+        "all nodes reject messages after {:?}, {} accepted",
+        started.elapsed(),
+        traffic.unacked.len()
+    );
     for id in NODES {
         let free = read_metric(cluster, id, FREE_BYTES_METRIC, "").await?;
         eprintln!("  node {id}: {:.0} MiB are free", free / MIB as f64);
         ensure!(free > 0.0, "the disk of node {id} is full");
         ensure!(
             read_metric(cluster, id, FAIL_SAFE_METRIC, "").await? == 0.0,
-            "node {id} met a write error"
+            "node {id} had a disk write error"
         );
     }
-    // What is there is read and acknowledged, by each of them.
+    // Stored messages can still be read and acknowledged through every node.
     for id in NODES {
         for mailbox in 0..MAILBOXES {
             let ids = traffic.read(id, mailbox, 1).await?;
@@ -324,13 +349,16 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
     }
     wait_for_degraded(cluster).await?;
 
-    // Space comes: all go on, in the same processes.
+    // With more space, all nodes accept messages again without a restart.
     let started = Instant::now();
     enlarge_disks(cluster)?;
-    traffic.send_until_accepted(&NODES, MAILBOXES, "there is space").await?;
-    eprintln!("all accept {:?} after there was space", started.elapsed());
+    traffic.send_until_accepted(&NODES, MAILBOXES, "the disks were enlarged").await?;
+    eprintln!(
+        "all mailboxes accept messages {:?} after the disks were enlarged",
+        started.elapsed()
+    );
     for id in NODES {
-        ensure!(cluster.is_running(id), "node {id} has ended");
+        ensure!(cluster.is_running(id), "node {id} exited");
     }
     traffic.drain(3).await
 }

@@ -1,4 +1,5 @@
-//! Node 2 is restored from a copy of its data directory after it accepted 30 messages with node 1.
+//! Tests a disk rollback: node 2 is restored from an old copy of its data directory after it
+//! accepted 30 messages with node 1.
 
 use std::{ops::Range, process::Command, time::Duration};
 
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::read_metric;
 
-/// Far longer than any step takes on a busy machine.
+/// Timeout for each step, far longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,8 +53,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Has nodes 1 and 2 accept 30 messages and kills both. Then starts node 2 from its copy, and
-    /// node 3.
+    /// Sends 30 messages to nodes 1 and 2 and kills both. Then restores node 2 from its disk copy
+    /// and starts nodes 2 and 3.
     async fn accept_and_roll_back(&mut self) -> Result<()> {
         self.send(1, 0..30).await?;
         self.cluster.kill(&[1, 2]).await?;
@@ -86,7 +87,10 @@ impl Fixture {
         let ids = messages.iter().filter_map(|message| message["message_id"].as_str());
         let mut numbers: Vec<u32> = ids.filter_map(|id| id["m-".len()..].parse().ok()).collect();
         numbers.sort_unstable();
-        ensure!(numbers == Vec::from_iter(0..42), "received {numbers:?}");
+        ensure!(
+            numbers == Vec::from_iter(0..42),
+            "expected messages 0 to 41 exactly once, got {numbers:?}"
+        );
         self.cluster.stop().await
     }
 }
@@ -133,7 +137,7 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.wait_ready(1).await?;
     ensure!(fixture.cluster.status().await?.health != "healthy");
 
-    // The copy passes verification and survives a restart.
+    // The quarantined copy of the diverged replica passes verification and survives a restart.
     fixture.cluster.stop_node(1).await?;
     let mut verify = Command::new(fixture.cluster.initial_binary()?);
     let verified = verify.arg("verify").arg(&fixture.cluster.node(1)?.data_dir).output()?;

@@ -1,4 +1,4 @@
-//! A disk that stops completing writes without returning an error, as after `fsfreeze`.
+//! Tests a disk that stops completing writes without returning an error, as after `fsfreeze`.
 
 use std::{fs, process::Stdio, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::support::{read_metric, wait_for_not_ready};
 
-/// Far longer than any step takes.
+/// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,13 +26,16 @@ async fn drain_waits_until_stalled_disk_recovers() -> Result<()> {
     wait_for_not_ready(&cluster, 1, "the disk is stalled").await?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // The stalled node responds to this request itself.
+        // The stalled node must respond to the status request itself.
         let status = cluster.status().await?;
         ensure!(status.reported_by == 1 && status.health != "healthy", "{status:?}");
         if status.health == "degraded" && status.nodes[0].leader_count == 0 {
             break;
         }
-        ensure!(Instant::now() < deadline, "the stalled node was not replaced: {status:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "the stalled node did not give up its leaderships: {status:?}"
+        );
         sleep(Duration::from_millis(250)).await;
     }
     ensure!(read_metric(&cluster, 1, "heliograph_cluster_alarms", "disk-stalled").await? == 1.0);

@@ -1,6 +1,7 @@
-//! Power cuts: what was accepted is there afterwards, on every replica.
+//! Tests that accepted messages survive power cuts on every replica.
 //!
-//! `HELIOGRAPH_CHAOS_SEED` repeats a run's decisions, `HELIOGRAPH_CHAOS_ROUNDS` makes it longer.
+//! Set `HELIOGRAPH_CHAOS_SEED` to repeat a run's random choices, and `HELIOGRAPH_CHAOS_ROUNDS` to
+//! run longer.
 
 use std::time::Duration;
 
@@ -13,15 +14,15 @@ use rand::Rng as _;
 
 use crate::support::{RunParams, assert_passed};
 
-/// Nothing is promised while there is no majority; what is asked is that it goes on afterwards.
+/// Availability is not required without a quorum, but traffic must resume once the quorum is back.
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(60), Duration::from_secs(15));
 
-/// What makes syncs take the time a disk takes.
+/// Fault rule that delays each sync by 12 ms, like a real disk.
 const SLOW_SYNC_RULE: &str = "sync * delay=12";
 
-/// One power cut of one node, then one of all nodes at once, in each round: what each leaves of what
-/// was not synced is decided by chance.
+/// Each round cuts the power to one node and then to all nodes. The fate of unsynced writes is
+/// chosen at random.
 #[tokio::test(flavor = "multi_thread")]
 async fn accepted_messages_survive_power_cuts_on_all_replicas() -> Result<()> {
     let mut run = RunParams::from_env(1);
@@ -30,13 +31,14 @@ async fn accepted_messages_survive_power_cuts_on_all_replicas() -> Result<()> {
         WorkloadConfig::light(),
     )
     .await?;
-    // Syncs as slow as a real disk's: a cut finds writes that wait for one.
+    // Slow syncs make it likely that a power cut hits writes that are not yet synced.
     for node in [1, 2, 3] {
         scenario.cluster.disk(node)?.set_rules(SLOW_SYNC_RULE)?;
     }
     for _ in 0..run.rounds {
         for nodes in [vec![run.rng.random_range(1..=3)], vec![1, 2, 3]] {
-            // Any moment: also between two checkpoints, in a snapshot, at the roll of a segment.
+            // Cut at a random time, which may fall between checkpoints, during a snapshot, or
+            // during a segment rollover.
             scenario.run_traffic(Duration::from_millis(run.rng.random_range(500..4000))).await?;
             let unsynced = UnsyncedWrites::ALL[run.rng.random_range(0..UnsyncedWrites::ALL.len())];
             let seed = run.rng.random();
@@ -47,7 +49,7 @@ async fn accepted_messages_survive_power_cuts_on_all_replicas() -> Result<()> {
         }
     }
     scenario.run_traffic(Duration::from_secs(1)).await?;
-    // Nobody has read yet: all that was accepted is to be found on every replica.
+    // No message has been read yet, so every replica must hold all accepted messages.
     scenario.compare_replicas().await?;
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;
     assert_passed(&verdict, &report)

@@ -1,5 +1,5 @@
-//! With traffic flowing, nodes are killed: nothing accepted is lost, order is kept, traffic goes
-//! on.
+//! Kills nodes under traffic and checks that no accepted message is lost, order is preserved, and
+//! traffic resumes.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use heliograph_chaos_tests::{
 
 use crate::support::assert_passed;
 
-/// How long after a fault traffic is watched.
+/// Time for which traffic is observed after each fault.
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(5);
 
-/// Traffic must go on within 2 s. That is what is reported; what fails the test is far more than
-/// a machine shared with other builds adds to it, because what is tested here is that it goes on.
+/// Longest outage that passes the test. The target is 2 s, but the limit leaves a wide margin for
+/// machines that also run builds.
 const MAX_OUTAGE: Duration = Duration::from_secs(10);
 
 const EXPECTATION: Expectation = Expectation::three_nodes(OBSERVATION_WINDOW, MAX_OUTAGE);
@@ -34,8 +34,8 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
         Scenario::start(ClusterOptions::three_nodes("kill-one"), WorkloadConfig::light()).await?;
     scenario.workload.start_recipients();
     scenario.run_traffic(Duration::from_secs(2)).await?;
-    // Each node leads some shards: each kill takes leaders away. After the first round every node
-    // has been away and come back, and the cluster lives on what the returned ones caught up with.
+    // Every node leads some shards, so each kill causes elections. Later kills make the cluster
+    // depend on data that restarted nodes caught up on.
     for node in [1, 2, 3] {
         scenario.inject(kill(&[node])).await?;
         scenario.run_traffic(OBSERVATION_WINDOW).await?;
@@ -44,7 +44,8 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
     }
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;
     assert_passed(&verdict, &report)?;
-    // One pause for each fault, each fault one that the cluster must bear.
+    // Each of the 6 kills and restarts has a recorded downtime, and a quorum was available in all
+    // of them.
     ensure!(verdict.downtimes.len() == 6, "{verdict}");
     ensure!(verdict.downtimes.iter().all(|outage| outage.quorum_available), "{verdict}");
     Ok(())
@@ -52,13 +53,13 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()> {
-    // Nobody reads: everything accepted stays where it is until the end.
+    // No recipient reads yet, so all accepted messages stay stored until the end.
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("catch-up"), WorkloadConfig::light()).await?;
     scenario.inject(kill(&[1])).await?;
     scenario.run_traffic(OBSERVATION_WINDOW).await?;
     scenario.inject(restart(&[1])).await?;
-    // Now node 1 and one other must do, whichever that is.
+    // Node 1 must now form a quorum with either of the other nodes.
     for node in [2, 3] {
         scenario.inject(kill(&[node])).await?;
         scenario.run_traffic(Duration::from_secs(3)).await?;
@@ -73,9 +74,10 @@ async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()
 async fn killing_all_nodes_at_once_loses_nothing() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("kill-all"), WorkloadConfig::light()).await?;
-    // Nothing is promised while there is no majority; what is asked is that it goes on afterwards.
+    // Availability is not required without a quorum, but traffic must resume once the quorum is
+    // back.
     let expectation = Expectation { window: Duration::from_secs(60), ..EXPECTATION };
-    // A backlog that nobody has read, and then live traffic.
+    // Test first with an unread backlog, then with active recipients.
     scenario.run_traffic(Duration::from_secs(3)).await?;
     for round in 0..2 {
         scenario.inject(kill(&[1, 2, 3])).await?;

@@ -1,4 +1,5 @@
-//! The load generator on a real cluster: both loops, by both ways, everything accounted for.
+//! Runs the load generator against a real cluster, in closed and open loop over REST and WebSocket,
+//! and checks its counts.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use heliograph_chaos_tests::{
     },
 };
 
-/// Messages in flight, of fewer senders.
+/// Total number of messages in flight, which is more than the number of senders.
 const IN_FLIGHT: u32 = 7;
 const SENDERS: u32 = 3;
-/// Messages a second: an unoptimised cluster on a busy machine carries them.
+/// Open-loop send rate, low enough for a debug build on a busy machine.
 const MESSAGES_PER_SECOND: u32 = 20;
 
 fn traffic(protocol: ClientTransport) -> TrafficConfig {
@@ -29,7 +30,8 @@ fn traffic(protocol: ClientTransport) -> TrafficConfig {
     }
 }
 
-/// The run itself fails when something accepted is not delivered or a mailbox not emptied.
+/// Checks the report's counters. The run itself already fails if a message is not delivered or a
+/// mailbox is not emptied.
 fn assert_report_valid(report: &LoadReport) -> Result<()> {
     ensure!(report.accepted > 0 && report.accept.count == report.accepted, "{report:?}");
     ensure!(report.refused.is_empty() && report.out_of_order == 0, "{report:?}");
@@ -60,13 +62,14 @@ async fn run_closed_and_open_loop(
         open_loop::Params { rate: MESSAGES_PER_SECOND, traffic: traffic(open_loop_protocol) };
     let report = open_loop::run(&target, plan).await?;
     assert_report_valid(&report)?;
-    // Every message is sent, whatever the answers: at most those under way at the end of the measured
-    // time are not counted.
+    // The open loop sends at a fixed rate, so the accepted count cannot exceed the rate times the
+    // measured duration.
     ensure!(report.accepted <= u64::from(MESSAGES_PER_SECOND * 3) + 1, "{report:?}");
     Ok(())
 }
 
-/// Together they have each loop over each way, and each way by each port.
+/// This test and its TLS variant cover both loop types on both transports, and both transports with
+/// and without TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_and_open_loop_account_for_all_messages() -> Result<()> {
     run_closed_and_open_loop(ClientProtocol::Plain, ClientTransport::Ws, ClientTransport::Rest)
@@ -78,7 +81,7 @@ async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> 
     run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
 }
 
-/// More than may wait for an id that nobody has registered.
+/// The benchmark stores more messages per mailbox than the quota for unregistered ids allows.
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<()> {
     let spec = ClusterSpec {

@@ -1,5 +1,8 @@
-//! Two nodes accept while the third is away. Both are killed, and the end of one's log is lost. It must
-//! not be taken for a write that never finished: the shards wait for the node that has everything.
+//! Tests the loss of a log tail that holds accepted messages.
+//!
+//! Two nodes accept messages while the third is down. Both are killed, and one loses the end of its
+//! log. That node must not treat the loss as an incomplete write, so the shards must wait for the
+//! node with the complete log.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -14,32 +17,34 @@ use crate::support::{assert_passed, wait_for_not_ready};
 
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(90), Duration::from_secs(30));
-/// How long the nodes that lack something are left to themselves: longer than any election, which Raft
-/// begins after 4 s at the latest. The simulation leaves them alone for longer.
+/// Time for which the two incomplete nodes run alone. It exceeds the maximum election timeout of 4
+/// s. The simulation tests cover longer periods.
 const ELECTION_WAIT: Duration = Duration::from_secs(6);
 
-/// What happens to a file from a place on.
+/// A function that destroys a file's content from a given offset onward.
 type TailLoss = fn(&mut Vec<u8>, usize);
 
 const TAIL_LOSSES: [(&str, TailLoss); 2] =
     [("cut", Vec::truncate), ("zeroed", |content, offset| content[offset..].fill(0))];
 
-/// Loses the newest file of the log from 60 % of what is written on.
+/// Destroys the last 40% of the data in the newest log segment.
 fn destroy_log_tail(data_dir: &Path, loss: TailLoss) -> Result<()> {
     let files = fs::read_dir(data_dir.join("log"))?.map(|entry| entry.map(|entry| entry.path()));
     let files = files.collect::<Result<Vec<_>, _>>()?;
     let is_segment =
         |path: &&std::path::PathBuf| path.extension().is_some_and(|extension| extension == "log");
-    let last = files.iter().filter(is_segment).max().context("a log has files")?;
+    let last =
+        files.iter().filter(is_segment).max().context("the log directory has no segment files")?;
     let mut content = fs::read(last)?;
-    let used = content.iter().rposition(|byte| *byte != 0).context("it is written to")?;
+    let used =
+        content.iter().rposition(|byte| *byte != 0).context("the newest log segment is empty")?;
     loss(&mut content, used * 6 / 10);
     fs::write(last, content)?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute or more: .ci/night runs it"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("log-end"), WorkloadConfig::light()).await?;
@@ -54,7 +59,10 @@ async fn node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result<()> {
             .inspect_err(|_| scenario.cluster.keep_logs())?;
         let accepted = scenario.workload.accepted();
         sleep(ELECTION_WAIT).await;
-        ensure!(scenario.workload.accepted() == accepted, "{name}: accepted without node 1");
+        ensure!(
+            scenario.workload.accepted() == accepted,
+            "{name}: messages were accepted without node 1"
+        );
         let started = Instant::now();
         scenario.inject(Fault::Restart { nodes: vec![1] }).await?;
         for node in [2, 3] {
@@ -64,7 +72,7 @@ async fn node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result<()> {
                 .await
                 .inspect_err(|_| scenario.cluster.keep_logs())?;
         }
-        eprintln!("{name}: all are ready {:.1?} after node 1 was started", started.elapsed());
+        eprintln!("{name}: all nodes are ready {:.1?} after node 1 was started", started.elapsed());
     }
     scenario.workload.start_recipients();
     scenario.run_traffic(Duration::from_secs(1)).await?;

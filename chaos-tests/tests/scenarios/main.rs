@@ -1,5 +1,6 @@
-//! Clusters of real processes, each under one kind of trouble. One program, since each program is
-//! compiled and linked for itself.
+//! Fault scenarios that run against clusters of real processes.
+//!
+//! All scenarios share one test binary to save compile and link time.
 
 mod bad_input;
 mod checker_sensitivity;

@@ -1,4 +1,5 @@
-//! Devices on different nodes talk, over REST and WebSocket, in every mix.
+//! Tests messaging between devices on different nodes, over every combination of REST and
+//! WebSocket.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -14,10 +15,10 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::time::timeout;
 
-/// How long one step may take on a busy machine.
+/// Maximum time for one step on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How a device talks.
+/// The protocol that a device uses to send or receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Protocol {
     Rest,
@@ -28,10 +29,10 @@ const PROTOCOLS: [Protocol; 2] = [Protocol::Rest, Protocol::WebSocket];
 
 async fn register_device(node: SocketAddr, id: &str) -> Result<Device> {
     let mut rest = RestClient::new(node, None);
-    register(&mut rest, id, TIMEOUT).await.with_context(|| format!("register {id}"))
+    register(&mut rest, id, TIMEOUT).await.with_context(|| format!("failed to register {id}"))
 }
 
-/// Sends and answers once it is accepted.
+/// Sends a message and waits until it is accepted.
 async fn send(
     protocol: Protocol,
     node: SocketAddr,
@@ -69,7 +70,7 @@ async fn send(
     Ok(())
 }
 
-/// Takes one message: reads and acknowledges it.
+/// Receives one message and acknowledges it.
 async fn receive_and_ack(
     protocol: Protocol,
     node: SocketAddr,
@@ -78,7 +79,7 @@ async fn receive_and_ack(
     match protocol {
         Protocol::Rest => {
             let messages = fetch_pending(node, to, 10).await?;
-            let first = messages.into_iter().next().context("nothing came")?;
+            let first = messages.into_iter().next().context("no message arrived")?;
             let body = json!({"message_ids": [first.message_id]});
             let path = "/api/v1/messages/acknowledge";
             let reply = to.rest_client(node).post(path, &body, TIMEOUT).await?;
@@ -98,9 +99,9 @@ async fn receive_and_ack(
 }
 
 async fn next_message(socket: &mut WsClient) -> Result<DeliveredMessage> {
-    match timeout(TIMEOUT, socket.next()).await.context("nothing came")?? {
+    match timeout(TIMEOUT, socket.next()).await.context("no message arrived")?? {
         ServerFrame::Message(message) => Ok(message),
-        other => bail!("not a message: {other:?}"),
+        other => bail!("expected a message, got {other:?}"),
     }
 }
 
@@ -111,7 +112,7 @@ async fn fetch_pending(node: SocketAddr, to: &Device, wait: u64) -> Result<Vec<D
     Ok(serde_json::from_value(reply.body)?)
 }
 
-/// Waits until a mailbox is empty: an `ack` frame has no answer.
+/// Polls until a mailbox is empty, because an `ack` frame gets no response.
 async fn wait_until_empty(node: SocketAddr, to: &Device) -> Result<()> {
     let empty = async {
         while !fetch_pending(node, to, 0).await?.is_empty() {
@@ -119,7 +120,9 @@ async fn wait_until_empty(node: SocketAddr, to: &Device) -> Result<()> {
         }
         Ok(())
     };
-    timeout(TIMEOUT, empty).await.context("acknowledged messages stay")?
+    timeout(TIMEOUT, empty)
+        .await
+        .context("timed out waiting for acknowledged messages to be deleted")?
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +132,7 @@ async fn messages_are_delivered_across_all_node_and_protocol_pairs() -> Result<(
     let mut count = 0;
     for (a, from_node) in nodes.iter().enumerate() {
         for (b, to_node) in nodes.iter().enumerate() {
-            // Registered at one node, used at others.
+            // Devices can register on one node and then use any other node.
             let registration_node = nodes[(a + b) % nodes.len()];
             let from = register_device(registration_node, &format!("from-{a}-{b}")).await?;
             let to = register_device(registration_node, &format!("to-{a}-{b}")).await?;
@@ -167,7 +170,7 @@ async fn connected_device_receives_messages_and_ephemeral_frames() -> Result<()>
     let dial = |node| DialOptions::new(node, TIMEOUT);
     let mut alice_socket =
         WsClient::connect(dial(nodes[1]), &alice.api_key, AckMode::Explicit).await?;
-    // Bob is a stock client: he never says `ack`.
+    // Bob acts as a standard MOSA client, which never sends `ack` frames.
     let mut bob_socket = WsClient::connect(dial(nodes[2]), &bob.api_key, AckMode::Pong).await?;
     for i in 0..20 {
         let id = format!("to-bob-{i}");
@@ -195,19 +198,19 @@ async fn connected_device_receives_messages_and_ephemeral_frames() -> Result<()>
             .send(&json!({"type": kind, "recipient_id": "bob", "data": "AAEC", "n": 7}))
             .await?;
         let ServerFrame::Other(frame) = timeout(TIMEOUT, bob_socket.next()).await?? else {
-            bail!("not a live frame");
+            bail!("expected an ephemeral frame");
         };
         ensure!(frame["type"] == kind && frame["sender_id"] == "alice", "{frame}");
         ensure!(frame["data"] == "AAEC" && frame["n"] == 7, "{frame}");
     }
-    // Whether somebody listens is none of a stranger's business.
+    // An unapproved sender must not learn whether the recipient is online.
     alice_socket
         .send(&json!({"type": "audio_stream", "recipient_id": "nobody", "data": "AA=="}))
         .await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     alice_socket.send(&json!({"type": "the end"})).await?;
     let ServerFrame::Other(frame) = timeout(TIMEOUT, alice_socket.next()).await?? else {
-        bail!("no answer");
+        bail!("expected an error frame");
     };
     ensure!(frame["code"] == "unknown_type", "{frame}");
     cluster.stop().await
@@ -223,7 +226,7 @@ async fn backlog_follows_device_across_nodes_and_restart() -> Result<()> {
         send(Protocol::Rest, nodes[i % 3], &from, &to, &format!("m{i}")).await?;
     }
     let mut acked = 0;
-    // Ten at each node, of which it acknowledges ten; what it has not goes with it.
+    // The device acknowledges 10 messages on each node, and the next node delivers the rest.
     for node in &nodes {
         let backlog = fetch_pending(*node, &to, 0).await?;
         let ids: Vec<_> = backlog.iter().map(|message| message.message_id.clone()).collect();
@@ -244,12 +247,14 @@ async fn backlog_follows_device_across_nodes_and_restart() -> Result<()> {
             }
             Ok::<_, anyhow::Error>(())
         };
-        timeout(TIMEOUT, acks_applied).await.context("acknowledged messages stay")??;
+        timeout(TIMEOUT, acks_applied)
+            .await
+            .context("timed out waiting for acknowledged messages to be deleted")??;
     }
     for node in &nodes {
         ensure!(fetch_pending(*node, &to, 0).await?.is_empty());
     }
-    // All of it is there after a clean stop and a start, too.
+    // Pending messages and sequence numbers survive a graceful restart of all nodes.
     send(Protocol::WebSocket, nodes[2], &from, &to, "last").await?;
     cluster.restart_all().await?;
     for node in cluster.client_addresses() {
@@ -271,7 +276,8 @@ async fn backlog_confirmed_only_by_pong_is_returned_by_rest() -> Result<()> {
     for number in 1..=5 {
         send(Protocol::Rest, nodes[0], &alice, &bob, &format!("m{number}")).await?;
     }
-    // Each connection discards what it reads and answers Pings, until nothing is pushed anymore.
+    // Each connection discards its messages and replies to Pings, until the server stops pushing
+    // the backlog.
     let discard = async {
         for node in nodes.iter().cycle() {
             let dial = DialOptions::new(*node, TIMEOUT);
@@ -287,7 +293,7 @@ async fn backlog_confirmed_only_by_pong_is_returned_by_rest() -> Result<()> {
         }
         anyhow::Ok(())
     };
-    timeout(TIMEOUT, discard).await.context("the backlog is pushed again and again")??;
+    timeout(TIMEOUT, discard).await.context("the server keeps pushing the same backlog")??;
     let retained = fetch_pending(nodes[1], &bob, 0).await?;
     let ids: Vec<_> = retained.iter().map(|message| message.message_id.as_str()).collect();
     assert_eq!(ids, ["m1", "m2", "m3", "m4", "m5"]);

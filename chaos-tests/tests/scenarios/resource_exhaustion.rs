@@ -1,5 +1,7 @@
-//! Clients that take all they can get, at nodes whose limits are low. Whoever was there before goes on
-//! sending, the log goes on, and nobody is called a failed disk.
+//! Tests clients that try to exhaust the file descriptors and memory of nodes with low limits.
+//!
+//! Established clients must still be able to send, the log must keep growing, and no node may
+//! report a disk failure.
 
 use std::{
     fs,
@@ -27,25 +29,25 @@ use tokio::{
 
 use crate::support::read_metric;
 
-/// Far longer than anything here takes.
+/// Maximum time for any wait, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: [u16; 3] = [1, 2, 3];
 
-/// Open files that a node may have, and silent sockets that want to stay at each.
+/// File descriptor limit of each node. The idle sockets per node almost reach this limit.
 const MAX_OPEN_FILES: usize = 768;
 const IDLE_SOCKETS: usize = 700;
-/// Until one of them comes back when it was closed.
+/// Delay before an idle socket reconnects after the server closes it.
 const RECONNECT_DELAY: Duration = Duration::from_secs(10);
-/// Of a message's content, in Base64.
+/// Length of each message's Base64 content in bytes.
 const CONTENT_BYTES: usize = 60_000;
 
 const REJECTED_CONNECTIONS_METRIC: &str = "heliograph_server_connections_rejected_total";
 const PANICS_METRIC: &str = "heliograph_server_panics_total";
 const FAIL_SAFE_METRIC: &str = "heliograph_cluster_fail_safe";
 
-/// A program that runs the product's with few open files.
+/// Writes a wrapper script that runs `heliograph` with a low file descriptor limit.
 fn write_ulimit_wrapper() -> Result<PathBuf> {
     let path = run_directory()?.join(format!("few-files-{}", std::process::id()));
     let text =
@@ -55,7 +57,7 @@ fn write_ulimit_wrapper() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Opens a socket again and again that says `text` and nothing more.
+/// Keeps a connection open that sends only `text`, and reconnects whenever it is closed.
 async fn hold_idle_connection(node: SocketAddr, text: &'static str) {
     loop {
         if let Ok(mut stream) = TcpStream::connect(node).await
@@ -68,7 +70,8 @@ async fn hold_idle_connection(node: SocketAddr, text: &'static str) {
     }
 }
 
-/// Asks until there is an answer: a probe may meet a crowd at the door.
+/// Polls `path` until it returns the expected status. Single requests may fail during the
+/// connection flood.
 async fn wait_for_status(node: SocketAddr, path: &str, expected: StatusCode) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -76,24 +79,26 @@ async fn wait_for_status(node: SocketAddr, path: &str, expected: StatusCode) -> 
         if reply.as_ref().is_ok_and(|reply| reply.status == expected) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "{path} is answered {reply:?}, not {expected}");
+        ensure!(Instant::now() < deadline, "expected {path} to return {expected}, got {reply:?}");
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A metric, asked for in the same way.
+/// Reads a metric, retrying requests that fail during the connection flood.
 async fn read_metric_with_retry(cluster: &LocalCluster, node: u16, name: &str) -> Result<f64> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match read_metric(cluster, node, name, "").await {
             Ok(value) => return Ok(value),
-            Err(error) => ensure!(Instant::now() < deadline, "{name} of node {node}: {error:#}"),
+            Err(error) => {
+                ensure!(Instant::now() < deadline, "cannot read {name} from node {node}: {error:#}")
+            }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Sends messages over a connection that is there, each once the one before is accepted.
+/// Sends `count` messages over an open WebSocket, waiting for each to be accepted.
 async fn send(socket: &mut WsClient, prefix: &str, count: usize) -> Result<()> {
     let content = "A".repeat(CONTENT_BYTES);
     for number in 0..count {
@@ -107,12 +112,15 @@ async fn send(socket: &mut WsClient, prefix: &str, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// The newest file of a node's log.
+/// Returns the file name of a node's newest log segment.
 fn newest_segment(data_dir: &Path) -> Result<String> {
     let names = fs::read_dir(data_dir.join("log"))?.map(|entry| Ok(entry?.file_name()));
     let names: Vec<_> = names.collect::<Result<_>>()?;
     let names = names.into_iter().filter_map(|name| name.into_string().ok());
-    names.filter(|name| name.ends_with(".log")).max().context("a log has a file")
+    names
+        .filter(|name| name.ends_with(".log"))
+        .max()
+        .context("the log directory has no segment files")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +149,8 @@ async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
             idle_tasks.spawn(hold_idle_connection(*node, ["", "GET /api/v1/gat"][number % 2]));
         }
     }
-    // All places are taken: whoever comes is told so, and how the node does is told all the same.
+    // With all connection slots in use, new clients get 503, but the readiness probe still
+    // succeeds.
     for node in &nodes {
         wait_for_status(*node, "/api/v1/gateway/status", StatusCode::SERVICE_UNAVAILABLE).await?;
         wait_for_status(*node, "/readyz", StatusCode::OK).await?;
@@ -159,40 +168,40 @@ async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
         .map(|(socket, prefix)| send(socket, prefix, 60));
     try_join_all(sends).await?;
     for (before, after) in before.iter().zip(files(cluster)?) {
-        ensure!(*before < after, "the log goes on in a new file: {before}, {after}");
+        ensure!(*before < after, "the log should have opened a new segment: {before}, {after}");
     }
-    cluster.status().await.context("operators are answered")?;
+    cluster.status().await.context("the admin API should respond during the flood")?;
     for id in NODES {
         ensure!(
             read_metric_with_retry(cluster, id, FAIL_SAFE_METRIC).await? == 0.0,
-            "node {id} took it for its disk"
+            "node {id} entered fail-safe mode as if its disk had failed"
         );
         ensure!(
             read_metric_with_retry(cluster, id, REJECTED_CONNECTIONS_METRIC).await? > 0.0,
-            "node {id} was not crowded"
+            "node {id} should have rejected some connections"
         );
         let files = cluster.usage(id)?.open_fds as usize;
-        eprintln!("node {id} has {files} files open, of {MAX_OPEN_FILES}");
-        ensure!(files < MAX_OPEN_FILES, "node {id} has nothing left");
+        eprintln!("node {id} uses {files} of {MAX_OPEN_FILES} file descriptors");
+        ensure!(files < MAX_OPEN_FILES, "node {id} ran out of file descriptors");
     }
     drop(idle_tasks);
-    // With room again everybody is let in.
+    // New clients are accepted again once the flood stops.
     for node in &nodes {
         wait_for_status(*node, "/api/v1/gateway/status", StatusCode::OK).await?;
     }
     Ok(())
 }
 
-/// What clients may hold together, and those who want much of it.
+/// Total memory that all clients of the node may use.
 const CLIENT_MEMORY_LIMIT: &str = "16MiB";
 const GREEDY_CLIENTS: usize = 400;
-/// What a node's heap may grow by: what clients hold, and what 800 connections cost in an unoptimised
-/// build. Without a bound the bodies and frames alone are 150 MB.
+/// Maximum heap growth: the client memory limit plus the cost of 800 connections in a debug build.
+/// Without the limit, the bodies and frames alone would take 150 MB.
 const MAX_HEAP_GROWTH_BYTES: u64 = 64 << 20;
 const BODY_BYTES: usize = 250_000;
 const FRAME_BYTES: usize = 125_000;
 
-/// Sends most of a body, and holds on.
+/// Sends a request without the last byte of its body and returns the open connection.
 async fn send_partial_body(node: SocketAddr, path: &str, key: &str) -> Result<TcpStream> {
     let head = format!(
         "POST {path} HTTP/1.1\r\nhost: x\r\nx-mosa-timestamp: {}\r\nauthorization: Bearer {key}\r\n\
@@ -201,19 +210,19 @@ async fn send_partial_body(node: SocketAddr, path: &str, key: &str) -> Result<Tc
     );
     let mut stream = TcpStream::connect(node).await?;
     stream.write_all(head.as_bytes()).await?;
-    // The node may have heard enough at any time.
+    // The write may fail, because the node can reject the request at any time.
     let _ = timeout(REQUEST_TIMEOUT, stream.write_all(&vec![b' '; BODY_BYTES - 1])).await;
     Ok(stream)
 }
 
-/// Sends most of a WebSocket message, and holds on.
+/// Sends a WebSocket message without its last byte and returns the open connection.
 async fn send_partial_frame(node: SocketAddr, key: &str) -> Result<TcpStream> {
     let upgrade = "GET /ws HTTP/1.1\r\nhost: x\r\nupgrade: websocket\r\nconnection: upgrade\r\n\
         sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     let mut stream = TcpStream::connect(node).await?;
     stream.write_all(upgrade.as_bytes()).await?;
     let auth = json!({"type": "auth", "token": key}).to_string();
-    // Masked with zeros: the payload as it is.
+    // An all-zero mask leaves the payload unchanged.
     let mut frames = vec![0x81, 0xfe];
     frames.extend_from_slice(&(auth.len() as u16).to_be_bytes());
     frames.extend_from_slice(&[0; 4]);
@@ -243,10 +252,17 @@ async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     let rejections =
         read_metric(&cluster, 1, "heliograph_server_client_memory_rejections_total", "").await?;
     let used = read_metric(&cluster, 1, "heliograph_server_client_memory_bytes", "").await?;
-    eprintln!("heap {before} to {after}, {used} bytes held, {rejections} refusals");
+    eprintln!(
+        "heap grew from {before} to {after}, {used} bytes held by clients, {rejections} \
+         rejections"
+    );
     ensure!(after < before + MAX_HEAP_GROWTH_BYTES, "the heap grew from {before} to {after}");
-    ensure!(rejections > 0.0 && used <= (16 << 20) as f64, "{rejections} refusals, {used} bytes");
-    // Those who were there, and those who come, are served while the others hold on.
+    ensure!(
+        rejections > 0.0 && used <= (16 << 20) as f64,
+        "expected rejections and at most 16 MiB in use, got {rejections} rejections and {used} \
+         bytes"
+    );
+    // Established and new clients are still served while the greedy connections stay open.
     send(&mut established, "after", 20).await?;
     let new_device = register(&mut RestClient::new(node, None), "late", TIMEOUT).await?;
     let body = json!({"recipient_id": "early", "message_id": "late",
@@ -254,12 +270,12 @@ async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     let reply =
         new_device.rest_client(node).post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await?;
     ensure!(reply.status == StatusCode::ACCEPTED, "{reply:?}");
-    ensure!(read_metric(&cluster, 1, PANICS_METRIC, "").await? == 0.0, "nothing panics for it");
+    ensure!(read_metric(&cluster, 1, PANICS_METRIC, "").await? == 0.0, "the node should not panic");
     drop(held);
     Ok(())
 }
 
-/// Everybody takes what is to be had; answers what they hold on with.
+/// Opens many connections that each hold as much server memory as possible, and returns them.
 async fn open_greedy_connections(node: SocketAddr, device: &Device) -> Result<Vec<TcpStream>> {
     let mut held = Vec::new();
     let send_path = "/api/v1/messages/send";

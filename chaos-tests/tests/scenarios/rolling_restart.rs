@@ -1,6 +1,7 @@
-//! Three nodes are restarted one after the other under traffic, on disks that take their time: nothing is lost,
-//! nothing comes twice to who resumes, order is kept, each process ends with 0 inside its deadline, and finds all its
-//! replicas sound when it comes back.
+//! Restarts three nodes one at a time under traffic, on slow disks.
+//!
+//! No message may be lost or reordered, and resumed sessions must get no duplicates. Each process
+//! must exit with status 0 before its deadline and find all of its replicas intact on restart.
 
 use std::time::Duration;
 
@@ -16,22 +17,23 @@ use tokio::time::Instant;
 
 use crate::support::{RunParams, assert_passed, read_metric};
 
-/// How long traffic flows between two steps.
+/// Time for which traffic runs between two restarts.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A request waits less than 1 s on a machine of its own: that is measured and reported
-/// (`docs/guarantees.md`). What fails the test is far more than other builds on the machine add.
+/// Highest request latency that passes the test. A dedicated machine stays below 1 s (see
+/// `docs/guarantees.md`), but the limit leaves a wide margin for machines that also run builds.
 const MAX_LATENCY: Duration = Duration::from_secs(10);
 
-/// What a sync takes: checkpoints, every two seconds, are under way when a node stops.
+/// Fault rule that delays each sync by 15 ms, so that one of the checkpoints (every 2 s) is in
+/// progress when a node stops.
 const SLOW_SYNC_RULE: &str = "sync * delay=15";
 
-/// Counts replicas that were found damaged.
+/// Metric that counts replicas found corrupt.
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
-    // Nobody moves by itself: who changes nodes does so because its node went away.
+    // Clients switch nodes only when their node stops.
     let config = WorkloadConfig { messages_per_node: u32::MAX, ..WorkloadConfig::light() };
     let options =
         ClusterOptions::three_nodes_with_faulty_disks("rolling", RunParams::from_env(1).seed);
@@ -43,7 +45,7 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     scenario.run_traffic(STEP_INTERVAL).await?;
     for node in [1, 2, 3] {
         let started = Instant::now();
-        // Fails unless it ends in time, with 0.
+        // The stop fails unless the process exits with status 0 before its deadline.
         scenario.inject(Fault::Stop { node }).await?;
         let stopped = started.elapsed();
         scenario.inject(Fault::Restart { nodes: vec![node] }).await?;
@@ -53,7 +55,7 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
             read_metric(&scenario.cluster, node, CORRUPT_REPLICAS_METRIC, "").await?;
         ensure!(
             corrupt_replicas == 0.0,
-            "{corrupt_replicas} replicas of node {node} were sound and are not"
+            "node {node} found {corrupt_replicas} corrupt replicas after a graceful restart"
         );
     }
     let recorder = scenario.recorder.clone();
@@ -66,10 +68,11 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     });
     let first_stop = stops.min().unwrap_or_default();
     let latencies = latency::accept_latency(&history, first_stop);
-    eprintln!("from the first stop on, {latencies}");
+    eprintln!("accept latency since the first stop: {latencies}");
     assert_passed(&verdict, &report)?;
     ensure!(latencies.count > 0 && latencies.max < MAX_LATENCY, "{latencies}");
-    // Three recipients use the product's client, each at one node: each had to go on somewhere.
-    ensure!(report.resumed.by_ticket > 0, "nobody resumed by ticket: {report:?}");
+    // Three recipients use Heliograph's client, one per node, so each must have resumed on another
+    // node.
+    ensure!(report.resumed.by_ticket > 0, "no client resumed with a ticket: {report:?}");
     Ok(())
 }

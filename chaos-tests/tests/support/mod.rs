@@ -1,5 +1,5 @@
-//! What runs with faults share.
-#![allow(dead_code, reason = "not every run needs all of it")]
+//! Helpers shared by the fault scenarios.
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use hyper::StatusCode;
 use rand::{SeedableRng as _, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
-/// Repeats a run's decisions.
+/// Environment variable that sets the random seed, to repeat a run.
 const SEED_ENV: &str = "HELIOGRAPH_CHAOS_SEED";
-/// How long a run is.
+/// Environment variable that sets the number of rounds.
 const ROUNDS_ENV: &str = "HELIOGRAPH_CHAOS_ROUNDS";
 
-/// What decides a run.
+/// The seed, number of rounds and random number generator of a run.
 pub(crate) struct RunParams {
     pub(crate) seed: u64,
     pub(crate) rounds: u32,
@@ -24,8 +24,8 @@ pub(crate) struct RunParams {
 }
 
 impl RunParams {
-    /// From the environment, else by chance and with so many rounds. Prints what it takes to run it
-    /// again.
+    /// Reads the parameters from the environment, defaulting to a random seed and `rounds`. Prints
+    /// the values needed to repeat the run.
     pub(crate) fn from_env(rounds: u32) -> Self {
         let parse_env = |name| std::env::var(name).ok().and_then(|text: String| text.parse().ok());
         let seed = parse_env(SEED_ENV).unwrap_or_else(rand::random);
@@ -35,7 +35,7 @@ impl RunParams {
     }
 }
 
-/// Nothing was lost, and nobody was answered what he should not be.
+/// Checks that the history passed, no message is missing, and no request was unexpectedly rejected.
 pub(crate) fn assert_passed(verdict: &Verdict, report: &WorkloadReport) -> Result<()> {
     ensure!(verdict.passed(), "{verdict}");
     ensure!(report.rejections.is_empty(), "{:?}", report.rejections);
@@ -43,14 +43,15 @@ pub(crate) fn assert_passed(verdict: &Verdict, report: &WorkloadReport) -> Resul
     Ok(())
 }
 
-/// How long one question to a node may take.
+/// Maximum time for one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks at something that tells nobody of itself.
+/// Interval between polls of a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Far longer than anything takes that is waited for.
+/// Maximum time for any wait, far longer than any step should take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A metric of a node: the sum over its samples whose labels contain `label`; 0 where there is none.
+/// Returns the sum of a node's samples of metric `name` whose labels contain `label`, or 0 if there
+/// are none.
 pub(crate) async fn read_metric(
     cluster: &LocalCluster,
     node: u16,
@@ -59,20 +60,20 @@ pub(crate) async fn read_metric(
 ) -> Result<f64> {
     let reply =
         RestClient::new(cluster.node(node)?.http, None).get("/metrics", REQUEST_TIMEOUT).await?;
-    let text = reply.body.as_str().context("metrics are text")?;
+    let text = reply.body.as_str().context("the metrics response is not text")?;
     let mut sum = 0.0;
     for line in text.lines() {
         let Some(suffix) = line.strip_prefix(name) else { continue };
         let Some((labels, value)) = suffix.split_once(' ') else { continue };
         let is_match = labels.is_empty() || labels.starts_with('{');
         if is_match && labels.contains(label) {
-            sum += value.parse::<f64>().context("a metric is a number")?;
+            sum += value.parse::<f64>().context("a metric value is not a number")?;
         }
     }
     Ok(sum)
 }
 
-/// Waits until the node says on `/readyz` that it does not serve, and why: with this word.
+/// Waits until the node's `/readyz` returns 503 with a body that contains `reason`.
 pub(crate) async fn wait_for_not_ready(
     cluster: &LocalCluster,
     node: u16,
@@ -88,13 +89,16 @@ pub(crate) async fn wait_for_not_ready(
         {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "node {node} does not speak of its {reason}: {last:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for /readyz of node {node} to report `{reason}`: {last:?}"
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until a metric of a node is at least `least`. While a process begins anew it answers
-/// nothing.
+/// Waits until a node's metric is at least `min`. Errors are retried, because the node may be
+/// restarting.
 pub(crate) async fn wait_for_metric(
     cluster: &LocalCluster,
     node: u16,
@@ -107,7 +111,7 @@ pub(crate) async fn wait_for_metric(
         if value.as_ref().is_ok_and(|value| *value >= min) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "{name} of node {node} stays at {value:?}");
+        ensure!(Instant::now() < deadline, "timed out while {name} of node {node} is {value:?}");
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,5 +1,7 @@
-//! Heliograph: the loads are run by the project's own generator against a cluster that is started
-//! here; this program itself publishes only for the kills and to fill mailboxes.
+//! Benchmark adapter for Heliograph.
+//!
+//! Load tests use Heliograph's own load generator. This program publishes messages only for the
+//! failover tests and to fill mailboxes.
 
 use std::{
     collections::HashMap,
@@ -25,30 +27,31 @@ use tokio_tungstenite::{client_async, tungstenite::Message};
 
 use crate::{stats::LatencySummary, message::MESSAGE_BYTES, cluster::{ConfirmFuture, Cluster, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, results::LoadResult, wait::wait_until, workload::{LoadMode, LoadPlan}};
 
-/// The token of the operators of a cluster that lives for minutes on loopback.
+/// Admin token of the cluster. A fixed value is safe because the cluster is short-lived and listens
+/// only on loopback.
 const ADMIN_TOKEN: &str = "comparison-comparison-comparison";
-/// A public key that is one (RFC 8032, test 1), in Base64: registration checks that, and nobody
-/// signs with it here.
+/// A valid Ed25519 public key in Base64 (RFC 8032, test 1). Registration validates the key, but
+/// nothing is signed with it.
 const PUBLIC_KEY: &str = "11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
-/// How long a request may take.
+/// Maximum time for one HTTP request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Messages that may wait for a socket.
+/// Maximum number of frames queued for a WebSocket.
 const SEND_QUEUE_CAPACITY: usize = 4_096;
-/// Ports, counted from the cluster's first: clients, nodes, operators.
+/// Offset of the client ports from the cluster's first port.
 const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
 const ADMIN_PORT_OFFSET: u16 = 16;
 
-/// The programs that were built.
+/// Paths of the Heliograph binaries.
 #[derive(Clone, Debug)]
 pub struct Binaries {
-    /// `heliograph`.
+    /// Path of the `heliograph` binary.
     pub node: PathBuf,
-    /// `load`.
+    /// Path of the `load` generator binary.
     pub load: PathBuf,
 }
 
-/// Three nodes.
+/// A local three-node Heliograph cluster.
 pub struct HeliographCluster {
     directory: PathBuf,
     first_port: u16,
@@ -58,10 +61,10 @@ pub struct HeliographCluster {
 }
 
 impl HeliographCluster {
-    /// Starts a cluster of so many shards.
+    /// Starts a cluster with `shards` shards.
     ///
     /// # Errors
-    /// When it is not ready in time.
+    /// Returns an error if setup fails or the cluster does not become healthy in time.
     pub async fn start(env: ClusterEnv<'_>, binaries: Binaries, shards: u32) -> Result<Self> {
         let directory = env.directory.to_owned();
         let mut tls = Command::new(&binaries.node);
@@ -74,7 +77,7 @@ impl HeliographCluster {
         fs::write(&token, ADMIN_TOKEN)?;
         fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
         let roster = fs::read_to_string(directory.join("tls/cluster.toml"))?;
-        let cluster_id = find_cluster_id(&roster).context("the roster has no cluster id")?;
+        let cluster_id = find_cluster_id(&roster).context("cannot find the cluster id in tls/cluster.toml")?;
         for node in 0..NODES {
             let text = node_config(&directory, env.first_port, node, cluster_id, shards);
             fs::write(directory.join(format!("node-{node}.toml")), text)?;
@@ -93,10 +96,10 @@ impl HeliographCluster {
         Ok(cluster)
     }
 
-    /// Runs a load with the project's generator.
+    /// Runs a load test with Heliograph's load generator.
     ///
     /// # Errors
-    /// When it fails.
+    /// Returns an error if the generator fails or its report cannot be parsed.
     pub async fn run_generator(&self, plan: LoadPlan) -> Result<LoadResult> {
         let mut command = Command::new(&self.binaries.load);
         command.arg("--cluster").arg(&self.directory);
@@ -111,7 +114,7 @@ impl HeliographCluster {
         command.args(["--warm-up", &plan.warm_up.as_secs().to_string()]);
         command.args(["--seconds", &plan.duration.as_secs().to_string()]);
         let report = serde_json::from_str(&run_command(command).await?)?;
-        parse_report(plan.name(), &report).context("the generator's report is not as agreed")
+        parse_report(plan.name(), &report).context("cannot parse the load generator's report")
     }
 
     fn start_node(&self, node: usize) -> Result<ServerProcess> {
@@ -121,13 +124,13 @@ impl HeliographCluster {
         ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.log")))
     }
 
-    /// Waits until a node serves clients.
+    /// Waits until a node is ready to serve clients.
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let log = self.directory.join(format!("node-{node}.log"));
         let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
-        wait_until(&format!("Heliograph node {node} serves, see {}", log.display()), async || {
+        wait_until(&format!("Heliograph node {node} to be ready (see {})", log.display()), async || {
             let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
-            ensure!(!has_exited, "it has ended");
+            ensure!(!has_exited, "the node exited");
             let (status, body) = http_request(port, "GET", "/readyz", "", None).await?;
             ensure!(status == 200, "{status} {body}");
             Ok(true)
@@ -142,9 +145,9 @@ impl HeliographCluster {
         Ok(body)
     }
 
-    /// Waits until each group has all its replicas where they should be.
+    /// Waits until the cluster is healthy and no replica is being moved.
     async fn wait_until_healthy(&self) -> Result<()> {
-        wait_until("Heliograph is healthy and nothing moves", async || {
+        wait_until("the Heliograph cluster to be healthy and balanced", async || {
             let status = self.status(0).await?;
             let no_moves = status["moves"].as_array().is_some_and(Vec::is_empty);
             Ok(status["health"] == "healthy" && no_moves && status["progress"]["to_do"] == 0)
@@ -152,7 +155,7 @@ impl HeliographCluster {
         .await
     }
 
-    /// What the generator reads of a running cluster.
+    /// Writes `cluster.json`, which describes the running nodes to the load generator.
     fn write_manifest(&self) -> Result<()> {
         let node = |(node, process): (usize, &Option<ServerProcess>)| {
             let file = |extension| self.directory.join(format!("node-{node}.{extension}"));
@@ -171,7 +174,7 @@ impl HeliographCluster {
         Ok(fs::write(self.directory.join("cluster.json"), manifest.to_string())?)
     }
 
-    /// Registers a device and gives its API key.
+    /// Registers a device and returns its API key.
     async fn register(&self, node: usize, id: &str) -> Result<String> {
         let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
         let body = json!({"device_id": id, "public_key": PUBLIC_KEY});
@@ -186,7 +189,7 @@ fn mailbox_id(mailbox: u32) -> String {
     format!("mailbox-{mailbox}")
 }
 
-/// The cluster's id in the roster that `init-tls` writes: 32 hexadecimal digits.
+/// Finds the cluster id (32 hexadecimal digits) in the `cluster.toml` that `init-tls` writes.
 fn find_cluster_id(roster: &str) -> Option<&str> {
     let is_id = |text: &&str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     roster.split('"').find(is_id)
@@ -200,7 +203,7 @@ fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str,
     };
     let members: Vec<String> = (1..=NODES).map(member).collect();
     let tls = directory.join("tls");
-    // As `heliograph dev` and `load` have it where nodes share the machine's processors.
+    // Divide the CPUs among the nodes, as `heliograph dev` and `load` do on a shared machine.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let threads = (cpus / NODES).max(1);
     format!(
@@ -224,7 +227,7 @@ fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str,
     )
 }
 
-/// One request over a connection of its own: status and JSON body.
+/// Sends one HTTP request on a new connection and returns the status and JSON body.
 async fn http_request(
     port: u16,
     method: &str,
@@ -247,8 +250,8 @@ async fn http_request(
         stream.read_to_string(&mut response).await?;
         anyhow::Ok(response)
     };
-    let response = timeout(REQUEST_TIMEOUT, call).await.context("no answer")??;
-    parse_response(&response).with_context(|| format!("an answer that is not as agreed: {response}"))
+    let response = timeout(REQUEST_TIMEOUT, call).await.context("the HTTP request timed out")??;
+    parse_response(&response).with_context(|| format!("cannot parse the HTTP response: {response}"))
 }
 
 fn parse_response(response: &str) -> Option<(u16, Value)> {
@@ -257,13 +260,13 @@ fn parse_response(response: &str) -> Option<(u16, Value)> {
     Some((status, serde_json::from_str(body).unwrap_or_default()))
 }
 
-/// Requests carry the time of day; nothing that is measured depends on it.
-#[expect(clippy::disallowed_methods, reason = "the protocol wants the time of day")]
+/// Returns the Unix time in seconds for the request timestamp header. No measurement depends on it.
+#[expect(clippy::disallowed_methods, reason = "MOSA requests need a wall clock timestamp")]
 fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// What the project's generator reports.
+/// Converts the JSON report of Heliograph's load generator to a `LoadResult`.
 fn parse_report(name: String, report: &Value) -> Option<LoadResult> {
     let latency = |name: &str| {
         let summary = &report[name];
@@ -285,7 +288,7 @@ fn parse_report(name: String, report: &Value) -> Option<LoadResult> {
         deliver: latency("deliver")?,
         generator_cores: report["generator"]["cores"].as_f64()?,
         nodes_cores: nodes.sum::<Option<f64>>()?,
-        // Found out by who asked for the load.
+        // The caller measures the CPU use of unrelated processes.
         others_cores: None,
     })
 }
@@ -319,11 +322,11 @@ impl Cluster for HeliographCluster {
 
     async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
         let status = self.status(via_node).await?;
-        count_leaders(&status).context("a status that is not as agreed")
+        count_leaders(&status).context("cannot parse the cluster status")
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
-        self.nodes[node].take().context("that node does not run")?.kill()
+        self.nodes[node].take().context("the node to kill is not running")?.kill()
     }
 
     async fn restart(&mut self, node: usize) -> Result<()> {
@@ -334,7 +337,7 @@ impl Cluster for HeliographCluster {
     }
 }
 
-/// Counts how many groups each node leads. Group 0 is the registry and has no mailboxes.
+/// Counts the shards that each node leads. Group 0 is the metadata group, which has no mailboxes.
 fn count_leaders(status: &Value) -> Option<[u32; NODES]> {
     let mut counts = [0; NODES];
     for group in status["groups"].as_array()?.iter().filter(|group| group["id"] != 0) {
@@ -345,10 +348,11 @@ fn count_leaders(status: &Value) -> Option<[u32; NODES]> {
     Some(counts)
 }
 
-/// Who waits for the answer to which message. None any more once the connection is gone.
+/// Response channels of in-flight messages, by message id. Set to `None` when the connection
+/// closes.
 type PendingResponses = Arc<Mutex<Option<HashMap<String, oneshot::Sender<bool>>>>>;
 
-/// A device's authenticated WebSocket.
+/// A publisher that uses a device's authenticated WebSocket.
 pub struct DevicePublisher {
     frames: mpsc::Sender<String>,
     pending: PendingResponses,
@@ -362,21 +366,22 @@ impl DevicePublisher {
         let (mut socket, _) = client_async(format!("ws://127.0.0.1:{port}/ws"), stream).await?;
         let auth = json!({"type": "auth", "token": key, "ack": "explicit"});
         socket.send(Message::text(auth.to_string())).await?;
-        let response = socket.next().await.context("closed")??.into_text()?;
+        let response = socket.next().await.context("the connection closed during authentication")??.into_text()?;
         let response: Value = serde_json::from_str(&response)?;
         ensure!(response["type"] == "auth_success", "{response}");
         let (mut sink, mut source) = socket.split();
         let (frames, mut queue) = mpsc::channel::<String>(SEND_QUEUE_CAPACITY);
         let pending: PendingResponses = Arc::new(Mutex::new(Some(HashMap::new())));
         let reader_pending = pending.clone();
-        // Both end with the connection, the first with its publisher too.
+        // Both tasks end when the connection closes. The writer task also ends when the publisher
+        // is dropped.
         tokio::spawn(async move {
             while let Some(frame) = queue.recv().await {
                 if sink.send(Message::text(frame)).await.is_err() {
                     break;
                 }
             }
-            // An error means that it is closed already.
+            // An error means that the socket is already closed.
             let _ = sink.close().await;
         });
         tokio::spawn(async move {
@@ -384,22 +389,22 @@ impl DevicePublisher {
                 let Message::Text(text) = message else { continue };
                 dispatch_response(&reader_pending, &text);
             }
-            // Dropping them tells everybody that waits.
+            // Dropping the channels fails all in-flight messages.
             reader_pending.lock().unwrap_or_else(PoisonError::into_inner).take();
         });
-        // In Base64, whose last group stands for the one byte that is left over; nobody looks in.
+        // The content is all zeros in Base64. The final `AA==` encodes the one leftover byte.
         let content = format!("{}AA==", "A".repeat(MESSAGE_BYTES.div_ceil(3) * 4 - 4));
         Ok(Self { frames, pending, content })
     }
 }
 
-/// Hands an answer to who waits for it.
+/// Passes a response frame to the caller that waits for its message id.
 fn dispatch_response(pending: &PendingResponses, text: &str) {
     let Ok(frame) = serde_json::from_str::<Value>(text) else { return };
     let Some(id) = frame["message_id"].as_str() else { return };
     let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(response) = pending.as_mut().and_then(|pending| pending.remove(id)) {
-        // Nobody may wait any more.
+        // The caller may have stopped waiting.
         let _ = response.send(frame["type"] == "accepted");
     }
 }
@@ -415,10 +420,10 @@ impl Publisher for DevicePublisher {
         let (sender, response) = oneshot::channel();
         match &mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(pending) => pending.insert(id, sender),
-            None => bail!("the connection is gone"),
+            None => bail!("the connection is closed"),
         };
-        self.frames.send(frame).await.context("the connection is gone")?;
-        Ok(Box::pin(async { response.await.context("the connection is gone") }))
+        self.frames.send(frame).await.context("the connection is closed")?;
+        Ok(Box::pin(async { response.await.context("the connection is closed") }))
     }
 }
 
@@ -428,7 +433,7 @@ mod tests {
 
     #[test]
     fn parses_load_generator_report() {
-        // What the generator's own test holds its reports against.
+        // The load generator's own test checks its report format against this fixture.
         let report = include_str!("../../fixtures/load_report.json");
         let report = serde_json::from_str(report).unwrap();
         let result = parse_report("x".to_owned(), &report).unwrap();

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Adapters that start and drive each benchmarked system.
 
 pub(crate) mod heliograph;
 pub(crate) mod nats;

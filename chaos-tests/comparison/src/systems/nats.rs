@@ -1,8 +1,9 @@
-//! NATS JetStream: replicated file streams by subject, a durable push consumer a mailbox.
+//! Benchmark adapter for NATS JetStream: replicated file streams, with one durable push consumer
+//! per mailbox.
 //!
-//! 100 mailboxes are subjects of 16 streams of three replicas, with work-queue retention: what
-//! its consumer has acknowledged is forgotten, as in a mailbox. Fewer Raft groups than a stream a
-//! mailbox, so that more messages share an entry's costs; see docs/comparison.md.
+//! The 100 mailboxes are subjects of 16 streams with 3 replicas each. Work-queue retention deletes
+//! acknowledged messages, as a mailbox does. Sharing streams needs fewer Raft groups than one
+//! stream per mailbox, so more messages share the cost of each entry. See `docs/comparison.md`.
 
 use std::{
     fs::{self, File},
@@ -24,26 +25,26 @@ use tokio::task::JoinSet;
 
 use crate::{stats::{LoadStats, DeliveryTracker}, cluster::{ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, wait::wait_until, workload::MAX_SENDERS};
 
-/// Messages that a consumer may hold unacknowledged: more than are ever in flight to a mailbox, so
-/// that the window does not bound what is measured.
+/// Maximum number of unacknowledged messages per consumer. It exceeds the messages in flight to any
+/// mailbox, so it never limits throughput.
 const MAX_ACK_PENDING: u32 = 2_048;
-/// Streams and consumers that are made at once.
+/// Number of streams or consumers that are created concurrently.
 const CREATE_CONCURRENCY: usize = 16;
-/// Ports, counted from the cluster's first: clients, nodes.
+/// Offset of the client ports from the cluster's first port.
 const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
 
-/// When the disk has what a node has written.
+/// Determines when a NATS node's writes are synced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
-    /// When the kernel or the server gets to it: version 2.9 syncs every two minutes.
+    /// Sync at the server's or kernel's discretion. NATS 2.9 syncs every 2 minutes.
     Lazy,
-    /// With each write. Version 2.9 has no setting for it, but the file system has: the attribute
-    /// of `chattr +S` on the directory, which all files in it inherit.
+    /// Sync on every write. NATS 2.9 has no such setting, so the data directory gets the
+    /// `chattr +S` attribute, which its files inherit.
     EachWrite,
 }
 
-/// Three servers.
+/// A local three-node NATS cluster.
 pub struct NatsCluster {
     directory: PathBuf,
     first_port: u16,
@@ -52,17 +53,17 @@ pub struct NatsCluster {
     mailbox_count: u32,
 }
 
-/// A connection with JetStream.
+/// A publishing connection to JetStream.
 pub struct NatsPublisher {
     context: Context,
     streams: u32,
 }
 
 impl NatsCluster {
-    /// Starts the cluster; mailboxes are spread over `streams` streams.
+    /// Starts a cluster that spreads its mailboxes over `streams` streams.
     ///
     /// # Errors
-    /// When it is not ready in time.
+    /// Returns an error if setup fails or the nodes do not become ready in time.
     pub async fn start(env: ClusterEnv<'_>, streams: u32, sync: SyncMode) -> Result<Self> {
         let directory = env.directory.to_owned();
         for node in 0..NODES {
@@ -99,24 +100,24 @@ impl NatsCluster {
 
     async fn connect(&self, node: usize) -> Result<Client> {
         let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
-        // A client stays at its node.
+        // Keep the client on this node instead of letting it fail over to another.
         let options = ConnectOptions::new().ignore_discovered_servers();
         Ok(options.connect(format!("nats://127.0.0.1:{port}")).await?)
     }
 
-    /// Waits until a node serves clients and JetStream answers.
+    /// Waits until a node accepts connections and its JetStream API responds.
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let log = self.directory.join(format!("node-{node}.log"));
-        wait_until(&format!("NATS node {node} serves, see {}", log.display()), async || {
+        wait_until(&format!("NATS node {node} to be ready (see {})", log.display()), async || {
             let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
-            ensure!(!has_exited, "it has ended");
+            ensure!(!has_exited, "the node exited");
             api_request(&self.connect(node).await?, "INFO", &Value::Null).await?;
             Ok(true)
         })
         .await
     }
 
-    /// The streams that are there.
+    /// Returns the number of streams created so far.
     fn stream_count(&self) -> u32 {
         self.streams.min(self.mailbox_count)
     }
@@ -126,8 +127,8 @@ impl NatsCluster {
         let config = json!({"name": name, "subjects": [format!("box.{number}.*")],
             "retention": "workqueue", "storage": "file", "num_replicas": NODES,
             "max_consumers": -1, "max_msgs": -1, "max_bytes": -1});
-        // Refused until all nodes know each other.
-        wait_until("NATS takes a stream", async || {
+        // NATS rejects the request until all nodes have joined the cluster.
+        wait_until("NATS to create a stream", async || {
             api_request(client, &format!("STREAM.CREATE.{name}"), &config).await?;
             Ok(true)
         })
@@ -141,7 +142,7 @@ impl NatsCluster {
             "ack_policy": "explicit", "max_ack_pending": MAX_ACK_PENDING,
             "replay_policy": "instant"});
         let body = json!({"stream_name": stream, "config": config});
-        wait_until("NATS takes a consumer", async || {
+        wait_until("NATS to create a consumer", async || {
             api_request(client, &format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), &body).await?;
             Ok(true)
         })
@@ -149,8 +150,8 @@ impl NatsCluster {
     }
 }
 
-/// A request to JetStream's API, whose JSON is the same for all versions: the typed one of
-/// the client wants fields that a server of 2.9 does not know.
+/// Sends a raw JSON request to the JetStream API. The client's typed API uses fields that NATS 2.9
+/// does not support.
 async fn api_request(client: &Client, endpoint: &str, body: &Value) -> Result<Value> {
     let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
     let reply = client.request(format!("$JS.API.{endpoint}"), body).await?;
@@ -163,13 +164,13 @@ async fn info(client: &Client, stream: u32) -> Result<Value> {
     api_request(client, &format!("STREAM.INFO.{}", stream_name(stream)), &Value::Null).await
 }
 
-/// Which node leads a stream.
+/// Returns the index of the node that leads a stream.
 fn leader(info: &Value) -> Option<usize> {
     let name = info["cluster"]["leader"].as_str()?;
     (0..NODES).find(|node| node_name(*node) == name)
 }
 
-/// Whether all replicas of a stream have what its leader has.
+/// Returns `true` if all replicas of a stream are online and caught up with the leader.
 fn all_replicas_current(info: &Value) -> bool {
     let replicas = info["cluster"]["replicas"].as_array();
     let current = |peer: &&Value| peer["current"] == true && peer["offline"] != true;
@@ -204,15 +205,15 @@ fn node_config(first_port: u16, node: usize, store: &Path) -> String {
     )
 }
 
-/// Makes the file system sync each write to the files that will be made in `directory`.
+/// Makes the file system sync every write to files created later in `directory`.
 fn enable_sync_writes(directory: &Path) -> Result<()> {
     let directory = File::open(directory)?;
     let set = ioctl_getflags(&directory).and_then(|flags| {
         ioctl_setflags(&directory, flags | IFlags::SYNC)?;
         ioctl_getflags(&directory)
     });
-    let flags = set.context("this file system has no attribute for synchronous writes")?;
-    ensure!(flags.contains(IFlags::SYNC), "the file system did not keep the attribute");
+    let flags = set.context("the file system does not support the synchronous write attribute")?;
+    ensure!(flags.contains(IFlags::SYNC), "the file system ignored the synchronous write attribute");
     Ok(())
 }
 
@@ -236,7 +237,7 @@ impl Cluster for NatsCluster {
         let before = self.mailbox_count;
         self.mailbox_count = before.max(mailboxes);
         let (this, client) = (&*self, &client);
-        // Each answers only when its group has elected a leader.
+        // Each request returns only after the new Raft group has elected a leader.
         let streams = stream::iter(existing_streams..this.stream_count());
         streams
             .map(|stream| this.create_stream(client, stream))
@@ -267,14 +268,14 @@ impl Cluster for NatsCluster {
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
-        self.nodes[node].take().context("that node does not run")?.kill()
+        self.nodes[node].take().context("the node to kill is not running")?.kill()
     }
 
     async fn restart(&mut self, node: usize) -> Result<()> {
         self.nodes[node] = Some(self.start_node(node)?);
         self.wait_until_ready(node).await?;
         let client = self.connect((node + 1) % NODES).await?;
-        wait_until("all replicas of NATS are current", async || {
+        wait_until("all NATS replicas to catch up", async || {
             for stream in 0..self.stream_count() {
                 if !all_replicas_current(&info(&client, stream).await?) {
                     return Ok(false);
@@ -290,7 +291,7 @@ impl Publisher for NatsPublisher {
     async fn send(&self, mailbox: u32, message: Bytes) -> Result<ConfirmFuture> {
         let ack = self.context.publish(subject(self.streams, mailbox), message).await?;
         Ok(Box::pin(async move {
-            // Comes when a majority of the stream's replicas has taken it.
+            // The acknowledgment arrives once a majority of the stream's replicas has the message.
             let _stored = ack.await?;
             Ok(true)
         }))
@@ -321,7 +322,7 @@ impl ConsumableCluster for NatsCluster {
 
     async fn stop_consumers(&self, connections: Self::Connections) -> Result<()> {
         for client in connections {
-            // With what was acknowledged.
+            // Flush pending acknowledgments before closing the connection.
             client.flush().await?;
             client.drain().await?;
         }
@@ -333,18 +334,19 @@ impl ConsumableCluster for NatsCluster {
         let mut stored = 0;
         for stream in 0..self.stream_count() {
             let info = info(&client, stream).await?;
-            stored += info["state"]["messages"].as_u64().context("a stream without a count")?;
+            stored += info["state"]["messages"].as_u64().context("the stream info has no message count")?;
         }
         Ok(stored)
     }
 }
 
-/// Reads and acknowledges each: work-queue retention takes no acknowledgement of several.
+/// Consumes messages and acknowledges each one, because work-queue retention does not support
+/// cumulative acknowledgments.
 async fn run_consumer(mut messages: Subscriber, client: Client, mut tracker: DeliveryTracker) -> Result<()> {
     loop {
-        let message = messages.next().await.context("a consumer of NATS was ended")?;
+        let message = messages.next().await.context("the NATS subscription closed unexpectedly")?;
         tracker.record_delivery(&message.payload);
-        let reply = message.reply.context("a message that cannot be acknowledged")?;
+        let reply = message.reply.context("cannot acknowledge a message that has no reply subject")?;
         client.publish(reply, Bytes::from_static(b"+ACK")).await?;
         tracker.record_acks(1);
     }

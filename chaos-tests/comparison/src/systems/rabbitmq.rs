@@ -1,6 +1,8 @@
-//! RabbitMQ: a quorum queue a mailbox, publisher confirms, acknowledgements by consumers.
+//! Benchmark adapter for RabbitMQ: one quorum queue per mailbox, publisher confirms, and consumer
+//! acknowledgments.
 //!
-//! Nothing is tuned: what is set is names, ports, directories, and that all of it is on loopback.
+//! RabbitMQ is not tuned. The configuration sets only names, ports, directories and loopback
+//! addresses.
 
 use std::{
     fs,
@@ -28,20 +30,20 @@ use tokio::task::JoinSet;
 
 use crate::{stats::{LoadStats, DeliveryTracker}, cluster::{MAX_ACK_BATCH, ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, wait::wait_until, workload::MAX_SENDERS};
 
-/// Where Debian keeps the programs; those in the path insist on the system user.
+/// Location of the RabbitMQ programs on Debian. The wrappers in `PATH` run only as the system user.
 const BIN_DIR: &str = "/usr/lib/rabbitmq/bin";
-/// Messages that a consumer may hold unacknowledged: more than are ever in flight to a mailbox, so
-/// that the window does not bound what is measured.
+/// Maximum number of unacknowledged messages per consumer. It exceeds the messages in flight to any
+/// mailbox, so it never limits throughput.
 const PREFETCH: u16 = 2_048;
-/// `delivery_mode` of a persistent message. Quorum queues store all; this says so.
+/// The `delivery_mode` value for persistent messages. Quorum queues persist all messages anyway.
 const PERSISTENT: u8 = 2;
-/// Ports, counted from the cluster's first: clients, nodes, the port mapper, the tools.
+/// Offset of the client ports from the cluster's first port.
 const CLIENT_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 8;
 const EPMD_PORT_OFFSET: u16 = 16;
 const CLI_PORT_OFFSET: u16 = 20;
 
-/// Three nodes and the port mapper that they find each other by.
+/// A local three-node RabbitMQ cluster and its Erlang port mapper (`epmd`).
 pub struct RabbitMqCluster {
     directory: PathBuf,
     first_port: u16,
@@ -50,17 +52,17 @@ pub struct RabbitMqCluster {
     _epmd: ServerProcess,
 }
 
-/// A publishing channel in confirm mode on a connection of its own.
+/// A publishing channel in confirm mode, with a dedicated connection.
 pub struct RabbitPublisher {
     channel: Channel,
     _connection: Connection,
 }
 
 impl RabbitMqCluster {
-    /// Starts the cluster.
+    /// Starts the port mapper and all nodes.
     ///
     /// # Errors
-    /// When it is not ready in time.
+    /// Returns an error if setup fails or the nodes do not become ready in time.
     pub async fn start(env: ClusterEnv<'_>) -> Result<Self> {
         let directory = env.directory.to_owned();
         let home = directory.join("home");
@@ -87,7 +89,8 @@ impl RabbitMqCluster {
             mailbox_count: 0,
             _epmd: epmd,
         };
-        // Together: they wait for each other to form the cluster.
+        // Start all nodes before waiting for any, because they wait for each other to form the
+        // cluster.
         for node in 0..NODES {
             let process = cluster.start_node(node)?;
             cluster.nodes.push(Some(process));
@@ -106,7 +109,8 @@ impl RabbitMqCluster {
         ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.out")))
     }
 
-    /// A program of RabbitMQ with the environment of a node, and nothing else of ours.
+    /// Builds a command for a RabbitMQ program, with only the environment variables of the given
+    /// node.
     fn command(&self, program: &str, node: usize) -> Command {
         let port = |base: u16| (self.first_port + base + node as u16).to_string();
         let mut command = Command::new(Path::new(BIN_DIR).join(program));
@@ -143,12 +147,12 @@ impl RabbitMqCluster {
         Ok(Connection::connect(&uri, ConnectionProperties::default()).await?)
     }
 
-    /// Waits until a node serves clients.
+    /// Waits until a node is ready to serve clients.
     async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
         let out = self.directory.join(format!("node-{node}.out"));
-        wait_until(&format!("RabbitMQ node {node} serves, see {}", out.display()), async || {
+        wait_until(&format!("RabbitMQ node {node} to be ready (see {})", out.display()), async || {
             let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
-            ensure!(!has_exited, "it has ended");
+            ensure!(!has_exited, "the node exited");
             self.connect(node).await?;
             Ok(true)
         })
@@ -166,7 +170,7 @@ impl RabbitMqCluster {
     }
 }
 
-/// Where the distribution of Erlang listens.
+/// Erlang arguments that bind the distribution protocol to loopback.
 const LOOPBACK_ERL_ARGS: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
 
 fn node_name(node: usize) -> String {
@@ -177,7 +181,7 @@ fn queue_name(mailbox: u32) -> String {
     format!("mailbox-{mailbox}")
 }
 
-/// The configuration of a node: whom it clusters with and where it listens.
+/// Returns a node's configuration: its listen address and its cluster peers.
 fn node_config(first_port: u16, node: usize) -> String {
     let mut text = format!(
         "listeners.tcp.1 = 127.0.0.1:{}\n\
@@ -216,7 +220,8 @@ impl Cluster for RabbitMqCluster {
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
             let size = AMQPValue::LongInt(NODES as i32);
             arguments.insert("x-quorum-initial-group-size".into(), size);
-            // The node that is asked leads the queue: so they are spread evenly.
+            // The node that declares a queue becomes its leader, so rotate through the nodes to
+            // spread the leaders.
             let (channel, _) = &channels[mailbox as usize % NODES];
             let options = QueueDeclareOptions::durable();
             channel.queue_declare(queue_name(mailbox).into(), options, arguments).await?;
@@ -243,15 +248,15 @@ impl Cluster for RabbitMqCluster {
     }
 
     fn kill(&mut self, node: usize) -> Result<()> {
-        self.nodes[node].take().context("that node does not run")?.kill()
+        self.nodes[node].take().context("the node to kill is not running")?.kill()
     }
 
     async fn restart(&mut self, node: usize) -> Result<()> {
         self.nodes[node] = Some(self.start_node(node)?);
         self.wait_until_ready(node).await?;
-        // Another is critical as long as some queue's majority hangs on it.
+        // The check fails while any queue would lose its quorum without the other node.
         let other = (node + 1) % NODES;
-        wait_until("no queue of RabbitMQ lacks a replica", async || {
+        wait_until("all RabbitMQ queue replicas to be online", async || {
             let mut check = self.cli_command("rabbitmq-queues", other);
             check.arg("check_if_node_is_quorum_critical");
             run_command(check).await?;
@@ -266,7 +271,7 @@ struct QueueInfo {
     leader: String,
 }
 
-/// Counts in a list of queues how many each node leads.
+/// Counts the queues that each node leads in the JSON output of `rabbitmqctl list_queues`.
 fn count_leaders(json: &str) -> serde_json::Result<[u32; NODES]> {
     let queues: Vec<QueueInfo> = serde_json::from_str(json)?;
     let leader_count = |node| queues.iter().filter(|queue| queue.leader == node_name(node)).count() as u32;
@@ -278,15 +283,15 @@ impl Publisher for RabbitPublisher {
         let channel = self.channel.clone();
         let mut response: ConfirmFuture = Box::pin(async move {
             let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
-            // A message that no queue takes comes back: it would be confirmed otherwise.
+            // Without `mandatory`, RabbitMQ would confirm a message that reached no queue.
             let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
             let key = queue_name(mailbox).into();
             let sent = channel.basic_publish("".into(), key, options, &message, properties).await?;
             let confirmation = sent.await?;
             Ok(confirmation.is_ack() && confirmation.take_message().is_none())
         });
-        // The first poll queues the frames; when they are written is not waited for here, which
-        // would be a round trip to the client's own thread for each message.
+        // The first poll queues the frames. Waiting until they are written would cost a round trip
+        // to the client's I/O thread per message.
         match poll!(&mut response) {
             Poll::Ready(result) => Ok(Box::pin(ready(result))),
             Poll::Pending => Ok(response),
@@ -305,14 +310,15 @@ impl ConsumableCluster for RabbitMqCluster {
     ) -> Result<Consumers<Self::Connections>> {
         let mut connections = Vec::new();
         for number in 0..MAX_SENDERS.min(mailboxes) {
-            // A consumer is at another node than most of those who write to it.
+            // Spread the consumers over the nodes, so that most publishers use a different node.
             connections.push((self.connect(number as usize % NODES).await?, Vec::new()));
         }
         let mut tasks = JoinSet::new();
         for mailbox in 0..mailboxes {
             let index = mailbox as usize % connections.len();
             let (connection, channels) = &mut connections[index];
-            // Of its own, so that one frame can acknowledge several of its messages.
+            // Each consumer has its own channel, so that one frame can acknowledge several of its
+            // messages.
             let channel = connection.create_channel().await?;
             channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
             let (name, tag) = (queue_name(mailbox).into(), "reader".into());
@@ -328,7 +334,8 @@ impl ConsumableCluster for RabbitMqCluster {
     async fn stop_consumers(&self, connections: Self::Connections) -> Result<()> {
         for (connection, channels) in connections {
             for channel in channels {
-                // Comes after the acknowledgements; what was not acknowledged goes back.
+                // The close follows all sent acknowledgments. RabbitMQ requeues any unacknowledged
+                // messages.
                 channel.close(200, "done".into()).await?;
             }
             connection.close(200, "done".into()).await?;
@@ -348,7 +355,8 @@ impl ConsumableCluster for RabbitMqCluster {
     }
 }
 
-/// Reads and acknowledges: at once when nothing more has come, else several together.
+/// Consumes messages and acknowledges them in batches. A batch is sent as soon as no further
+/// message is ready.
 async fn run_consumer(mut consumer: Consumer, channel: Channel, mut tracker: DeliveryTracker) -> Result<()> {
     let (mut unacknowledged, mut last_tag) = (0, 0);
     let ack_multiple = BasicAckOptions { multiple: true };
@@ -365,7 +373,7 @@ async fn run_consumer(mut consumer: Consumer, channel: Channel, mut tracker: Del
                 continue;
             }
         };
-        let delivery = delivery.context("a consumer of RabbitMQ was ended")??;
+        let delivery = delivery.context("the RabbitMQ consumer closed unexpectedly")??;
         tracker.record_delivery(&delivery.data);
         last_tag = delivery.delivery_tag;
         unacknowledged += 1;

@@ -1,5 +1,7 @@
-//! Stands in for a BTCPay server and for those who pay there. It is away now and then, loses answers after it has done what
-//! they are about, and tells things twice and in any order.
+//! A fake BTCPay server that also simulates the payers.
+//!
+//! The server goes down on demand, loses responses to requests that it has processed, and sends
+//! webhooks repeatedly and in random order.
 
 use std::{
     collections::BTreeMap,
@@ -27,19 +29,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// What webhooks are signed with.
+/// HMAC key that signs the webhooks.
 const WEBHOOK_SECRET: &str = "a secret of the webhook";
-/// How often it loses an answer.
+/// Probability that the response to a processed request is lost.
 const RESPONSE_LOSS_RATE: f64 = 0.2;
-/// Between two tries to tell something. The real one waits longer.
+/// Delay between webhook delivery attempts. The real BTCPay server waits longer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node may take for a webhook.
+/// Maximum time for a node to respond to a webhook.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(15);
-/// What it tells of an invoice, each at least once.
+/// Webhook events sent for each paid invoice. Each is delivered at least once.
 const EVENT_TYPES: [&str; 4] =
     ["InvoiceCreated", "InvoiceProcessing", "InvoiceSettled", "InvoiceSettled"];
 
-/// See the module.
+/// A running fake BTCPay server.
 pub(crate) struct FakeBtcPay {
     address: SocketAddr,
     store: Arc<Mutex<Store>>,
@@ -49,14 +51,14 @@ pub(crate) struct FakeBtcPay {
 
 struct Store {
     invoices: Vec<Value>,
-    /// What was paid for orders, each time.
+    /// Amounts of all payments, by order id.
     payments: BTreeMap<String, Vec<String>>,
     is_down: bool,
     rng: SmallRng,
 }
 
 impl FakeBtcPay {
-    /// Opens.
+    /// Starts the server on a free loopback port.
     pub(crate) async fn start(seed: u64) -> Result<Self> {
         let secrets_dir = tempfile::tempdir()?;
         std::fs::write(secrets_dir.path().join("key"), "key")?;
@@ -71,7 +73,7 @@ impl FakeBtcPay {
         Ok(Self { address, store, secrets_dir, _server: tasks })
     }
 
-    /// Has the nodes sell plans here.
+    /// Configures the cluster to use this server for billing.
     pub(crate) fn configure(&self, options: &mut ClusterOptions) {
         let file = |name: &str| self.secrets_dir.path().join(name).display().to_string();
         let settings = [
@@ -86,24 +88,27 @@ impl FakeBtcPay {
     }
 
     fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().expect("nobody panics there")
+        self.store.lock().expect("no thread panics while holding the lock")
     }
 
-    /// It answers nobody, or does again.
+    /// Takes the server down or brings it back up.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.store().is_down = is_down;
     }
 
-    /// Somebody pays what this page asks for. The nodes are told until each has said that it knows.
+    /// Pays the invoice at `checkout_url`, then retries each webhook until a node accepts it.
     pub(crate) async fn pay(&self, checkout_url: &str, nodes: &[SocketAddr]) -> Result<()> {
         let (order, mut event_types) = {
             let mut store = self.store();
             let Store { invoices, payments, rng, .. } = &mut *store;
             let invoice =
                 invoices.iter_mut().find(|invoice| invoice["checkoutLink"] == checkout_url);
-            let invoice =
-                invoice.with_context(|| format!("{checkout_url} is no page of an invoice"))?;
-            ensure!(invoice["status"] != "Settled", "{checkout_url} was paid before");
+            let invoice = invoice
+                .with_context(|| format!("no invoice has the checkout URL {checkout_url}"))?;
+            ensure!(
+                invoice["status"] != "Settled",
+                "the invoice at {checkout_url} is already paid"
+            );
             invoice["status"] = "Settled".into();
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let order = text(&invoice["metadata"]["orderId"]);
@@ -120,7 +125,7 @@ impl FakeBtcPay {
         Ok(())
     }
 
-    /// Tells some node of an order. Answers whether that has understood.
+    /// Sends one webhook to a random node. Returns `true` if the node responds with 200.
     async fn send_webhook(&self, order: &str, event_type: &str, nodes: &[SocketAddr]) -> bool {
         let (node, delivery_id) = {
             let mut store = self.store();
@@ -141,7 +146,7 @@ impl FakeBtcPay {
         matches!(timeout(WEBHOOK_TIMEOUT, send(node, request)).await, Ok(Ok(200)))
     }
 
-    /// What was paid for each order, each time.
+    /// Returns the amounts of all payments, by order id.
     pub(crate) fn payments(&self) -> BTreeMap<String, Vec<String>> {
         self.store().payments.clone()
     }
@@ -150,7 +155,7 @@ impl FakeBtcPay {
 async fn send(node: SocketAddr, request: Request<Full<Bytes>>) -> Result<u16> {
     let stream = TokioIo::new(TcpStream::connect(node).await?);
     let (mut sender, connection) = client::handshake(stream).await?;
-    // Ends with the sender.
+    // The connection task ends when `sender` is dropped.
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?.status().as_u16())
 }
@@ -164,12 +169,12 @@ async fn serve(listener: TcpListener, store: Arc<Mutex<Store>>) {
             async move {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await?.to_bytes();
-                let mut store = store.lock().expect("nobody panics there");
+                let mut store = store.lock().expect("no thread panics while holding the lock");
                 store.handle_request(&head.method, head.uri.query().unwrap_or_default(), &body)
             }
         });
         connections.spawn(async move {
-            // It ends without an answer where that is lost.
+            // An error is expected when a response is dropped on purpose.
             let _ = server::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
         while connections.try_join_next().is_some() {}
@@ -177,14 +182,15 @@ async fn serve(listener: TcpListener, store: Arc<Mutex<Store>>) {
 }
 
 impl Store {
-    /// Makes an invoice, or finds those of an order. An error ends the connection without an answer.
+    /// Creates an invoice or lists the invoices of an order. An error closes the connection without
+    /// a response.
     fn handle_request(
         &mut self,
         method: &Method,
         query: &str,
         body: &[u8],
     ) -> Result<Response<Full<Bytes>>> {
-        ensure!(!self.is_down, "away");
+        ensure!(!self.is_down, "the billing server is down");
         let response = if method == Method::POST {
             let mut invoice: Value = serde_json::from_slice(body)?;
             let id = format!("invoice-{}", self.invoices.len());
@@ -194,11 +200,12 @@ impl Store {
             self.invoices.push(invoice.clone());
             invoice
         } else {
-            let id = query.strip_prefix("orderId=").context("it is asked for an order's")?;
+            let id =
+                query.strip_prefix("orderId=").context("the query should start with `orderId=`")?;
             let is_for_order = |invoice: &&Value| invoice["metadata"]["orderId"] == id;
             self.invoices.iter().filter(is_for_order).cloned().collect()
         };
-        ensure!(!self.rng.random_bool(RESPONSE_LOSS_RATE), "lost");
+        ensure!(!self.rng.random_bool(RESPONSE_LOSS_RATE), "response dropped on purpose");
         Ok(Response::new(Full::from(response.to_string())))
     }
 }

@@ -1,48 +1,48 @@
-//! What must hold once all is well again, as functions over what was seen.
+//! Invariants that must hold after all faults are healed, as checks on the observed results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 
-/// How often all web users together may write to one radio within [`HOUR_MS`].
+/// Maximum number of messages that all web users together may send to one radio per hour.
 const MAX_MESSAGES_PER_HOUR: usize = 10;
-/// In milliseconds.
+/// Length of an hour in milliseconds.
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// What the history of a message ends with.
+/// States in which a message's history may end.
 const FINAL_STATES: [&str; 2] = ["DELIVERED", "FAILED"];
 
-/// A message as its account keeps it.
+/// The history of a message, as stored in the sender's account.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageHistory {
-    /// Its id, which is what it says as well.
+    /// Message id, which is also the message's text.
     pub(crate) id: String,
-    /// For whom.
+    /// Id of the recipient radio.
     pub(crate) radio: String,
-    /// What it went through, and when, in milliseconds since the Unix epoch.
+    /// Each state that the message entered, with the time in milliseconds since the Unix epoch.
     pub(crate) states: Vec<(String, u64)>,
-    /// Why it failed.
+    /// Reason for the failure, if the message failed.
     pub(crate) reason: Option<String>,
 }
 
-/// A text that was to be read at a radio.
+/// A text that a radio displayed to its user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DisplayedText {
-    /// At which.
+    /// Id of the radio that displayed the text.
     pub(crate) radio: String,
-    /// What.
+    /// The displayed text.
     pub(crate) text: String,
 }
 
-/// What somebody had and has, of messages or months.
+/// An account's message quota and subscription months.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AccountBalance {
-    /// Messages that its plan has until its month ends.
+    /// Total number of messages that the plan allows in the current period.
     pub(crate) quota: u64,
-    /// How many of them are left.
+    /// Number of messages left in the quota.
     pub(crate) remaining: u64,
-    /// Months that it was given.
+    /// Number of subscription months that the account was granted.
     pub(crate) granted_months: u64,
-    /// Months that it paid.
+    /// Number of subscription months that the user paid for.
     pub(crate) paid_months: u64,
 }
 
@@ -56,12 +56,15 @@ impl MessageHistory {
     }
 }
 
-/// Each message ends in one state, and has been in each once at most.
+/// Checks that each message reached a final state and entered no state twice.
 pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
     for message in messages {
         let states: Vec<_> = message.states.iter().map(|(state, _)| state.as_str()).collect();
         let distinct: BTreeSet<_> = states.iter().collect();
-        ensure!(distinct.len() == states.len(), "a message was in one state twice: {message:?}");
+        ensure!(
+            distinct.len() == states.len(),
+            "a message entered the same state twice: {message:?}"
+        );
         let tail = states.iter().position(|state| FINAL_STATES.contains(state));
         let tail = &states[tail.unwrap_or(states.len())..];
         ensure!(
@@ -76,7 +79,8 @@ pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
     Ok(())
 }
 
-/// Nobody reads a text twice, or one that was for somebody else, and what counts as delivered was read.
+/// Checks that no text was displayed twice or on the wrong radio, and that every delivered message
+/// was displayed.
 pub(crate) fn check_displayed_once(
     messages: &[MessageHistory],
     displayed: &[DisplayedText],
@@ -89,7 +93,10 @@ pub(crate) fn check_displayed_once(
         ensure!(*counts == 1, "a text was shown {counts} times: {text:?}");
         let is_match =
             |message: &MessageHistory| (&message.id, &message.radio) == (&text.text, &text.radio);
-        ensure!(messages.iter().any(is_match), "nobody wrote that to this radio: {text:?}");
+        ensure!(
+            messages.iter().any(is_match),
+            "a radio displayed a text that was not sent to it: {text:?}"
+        );
     }
     for message in messages.iter().filter(|message| message.is_in_state("DELIVERED")) {
         let text = DisplayedText { radio: message.radio.clone(), text: message.id.clone() };
@@ -98,7 +105,7 @@ pub(crate) fn check_displayed_once(
     Ok(())
 }
 
-/// What the plan has left is what it had without that which was transmitted.
+/// Checks that the remaining quota equals the total quota minus the transmitted messages.
 pub(crate) fn check_quota_balance(
     messages: &[MessageHistory],
     account: AccountBalance,
@@ -114,7 +121,7 @@ pub(crate) fn check_quota_balance(
     Ok(())
 }
 
-/// Who has paid has what was paid for.
+/// Checks that the account was granted exactly the months that were paid for.
 pub(crate) fn check_months_granted(account: AccountBalance) -> Result<()> {
     let AccountBalance { granted_months, paid_months, .. } = account;
     ensure!(
@@ -124,17 +131,17 @@ pub(crate) fn check_months_granted(account: AccountBalance) -> Result<()> {
     Ok(())
 }
 
-/// Orders are paid once, each at the price of its months.
+/// Checks that an order was paid exactly once and at the correct price.
 pub(crate) fn check_paid_once(order: &str, payments: &[String], price: &str) -> Result<()> {
     ensure!(payments == [price], "the order {order} costs {price}, and was paid with {payments:?}");
     Ok(())
 }
 
-/// Nobody gets more from the web within an hour than radios are to bear.
+/// Checks that no radio was sent more web messages per hour than the limit allows.
 pub(crate) fn check_radio_rate_limit(messages: &[MessageHistory]) -> Result<()> {
     let mut queued_at = BTreeMap::<_, Vec<u64>>::new();
     for message in messages {
-        // Only what the radio's node took was ever in that state.
+        // Only messages that passed the radio's rate limit reach the `QUEUED` state.
         queued_at.entry(&message.radio).or_default().extend(message.entered_at("QUEUED"));
     }
     for (radio, mut queued_at) in queued_at {
@@ -163,8 +170,11 @@ fn final_state_check_rejects_invalid_histories() {
     let late = ["PENDING", "QUEUED", "TRANSMITTED", "FAILED", "DELIVERED"];
     assert!(is_valid(&late[..4], Some("no_acknowledgement")) && is_valid(&late, None));
     assert!(is_valid(&["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED"], None));
-    assert!(!is_valid(&late[..4], None), "without a reason");
-    assert!(!is_valid(&late[..3], None), "it is still on its way");
+    assert!(!is_valid(&late[..4], None), "a failed message should need a reason");
+    assert!(
+        !is_valid(&late[..3], None),
+        "a message that is still in transit should fail the check"
+    );
     for invalid in [
         &["PENDING", "DELIVERED", "FAILED"][..],
         &["PENDING", "FAILED", "TRANSMITTED", "DELIVERED"],
@@ -185,7 +195,7 @@ fn display_check_rejects_duplicate_missing_and_misrouted_texts() {
     assert!(check_displayed_once(&messages, &[displayed("a"), displayed("b")]).is_ok());
     assert!(
         check_displayed_once(&messages, &[displayed("b")]).is_err(),
-        "it was delivered, and never read"
+        "a delivered message that was never displayed should fail the check"
     );
     assert!(check_displayed_once(&messages, &[displayed("a"), displayed("a")]).is_err());
     assert!(check_displayed_once(&messages, &[displayed("a"), displayed("c")]).is_err());

@@ -1,7 +1,11 @@
-//! Web users write to radios and buy plans. Meanwhile nodes are killed, gateways vanish and come back, and the billing
-//! server is away, loses answers and repeats itself. In the end everything adds up, to the message and to the month.
+//! Tests Meshtastic messaging and billing under faults.
 //!
-//! `HELIOGRAPH_CHAOS_SEED` repeats a run's decisions, `HELIOGRAPH_CHAOS_ROUNDS` makes it longer.
+//! Web users send messages to radios and buy plans. Meanwhile nodes are killed, gateways
+//! disconnect, and the billing server goes down, loses responses and repeats webhooks. At the end,
+//! message quotas and paid months must balance exactly.
+//!
+//! Set `HELIOGRAPH_CHAOS_SEED` to repeat a run's random choices, and `HELIOGRAPH_CHAOS_ROUNDS` to
+//! run longer.
 
 mod fake_btcpay;
 mod invariants;
@@ -28,26 +32,30 @@ use self::{
 use crate::support::RunParams;
 
 const USERS: usize = 4;
-/// Everybody writes to a radio at the first place, and then at one of the others. A gateway sends a text in four
-/// seconds, with what belongs to it.
+/// Number of gateway sites. Every user sends to a radio at the first site, then to one of the other
+/// sites. A gateway needs 4 s per text, including related packets.
 const SITES: usize = 4;
-/// Messages of each user to the radio that everybody writes to: together more than it is to get within an hour.
+/// Messages that each user sends to the shared radio. Together they exceed the radio's hourly
+/// limit.
 const MESSAGES_TO_SHARED_RADIO: usize = 3;
-/// Messages of each user to others: all together are a burst, and one that waits for its turn.
+/// Messages that each user sends to other radios. The total is one more than a burst, so one
+/// message has to wait.
 const MESSAGES_TO_OTHER_RADIOS: usize = 3;
-/// How long things go wrong at least: gateways have sent half of it then.
+/// Minimum time for which faults are injected. By then the gateways have sent about half of the
+/// messages.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
-/// Until all messages have come to an end: a radio whose answers got lost is asked three times, 40 seconds apart.
+/// Maximum time for all messages to reach a final state. An unacknowledged message is sent 3 times,
+/// 40 s apart.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What everybody did in a round.
+/// The sites of one round, and each user's orders and sent messages.
 struct Round {
     sites: Vec<Site>,
     users: Vec<(User, Vec<Order>, Vec<SentMessage>)>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute or more: .ci/night runs it"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let billing = FakeBtcPay::start(run.rng.random()).await?;
@@ -70,7 +78,8 @@ async fn mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()>
     cluster.stop().await
 }
 
-/// Has people write and pay while things go wrong, until they are done and all is well again.
+/// Runs the users' payments and messages while injecting faults. Returns once the users are done
+/// and all faults are healed.
 async fn run_round(
     cluster: &mut LocalCluster,
     billing: &FakeBtcPay,
@@ -79,7 +88,7 @@ async fn run_round(
 ) -> Result<Round> {
     let nodes = cluster.client_addresses();
     let mqtt: Option<Vec<SocketAddr>> = cluster.nodes().iter().map(|node| node.mqtt).collect();
-    let mqtt = mqtt.context("the nodes serve radios")?;
+    let mqtt = mqtt.context("every node should have an MQTT listener")?;
     let mut sites = Vec::new();
     for site in 0..SITES {
         let mut nodes = mqtt.clone();
@@ -113,7 +122,7 @@ async fn run_round(
     Ok(Round { sites, users })
 }
 
-/// What somebody does: buys a plan, writes, and buys more of it.
+/// Simulates one user, who buys a plan, sends messages, and then extends the plan.
 async fn run_user(
     user: Result<User>,
     (sites, billing, barrier): (&[Site], &FakeBtcPay, &Barrier),
@@ -126,7 +135,7 @@ async fn run_user(
     let home_site = &sites[1 + number % (sites.len() - 1)];
     let mut sent = Vec::new();
     for message in 0..MESSAGES_TO_SHARED_RADIO {
-        let radio = sites[0].radios.last().context("a place has radios")?;
+        let radio = sites[0].radios.last().context("the first site has no radios")?;
         sent.push(user.send_message(radio, message).await?);
     }
     if barrier.wait().await.is_leader() {
@@ -140,7 +149,7 @@ async fn run_user(
     Ok((user, orders, sent))
 }
 
-/// Kills one node after the other. They run when it is over. Answers how often it did.
+/// Kills and restarts random nodes one at a time until stopped, and returns the number of kills.
 async fn kill_nodes(
     cluster: &mut LocalCluster,
     mut rng: SmallRng,
@@ -158,7 +167,7 @@ async fn kill_nodes(
     Ok(count)
 }
 
-/// Cuts gateways off, one or two at a time.
+/// Repeatedly disconnects one or two random gateways until stopped.
 async fn disconnect_gateways(sites: &[Site], mut rng: SmallRng, stop: &CancellationToken) {
     while sleep_unless_stopped(&mut rng, 500..2000, stop).await {
         let state = if rng.random_bool(0.5) { LinkState::Closed } else { LinkState::Blackholed };
@@ -169,7 +178,7 @@ async fn disconnect_gateways(sites: &[Site], mut rng: SmallRng, stop: &Cancellat
     }
 }
 
-/// Has the billing server be away now and then.
+/// Takes the billing server down at random intervals until stopped.
 async fn interrupt_billing(billing: &FakeBtcPay, mut rng: SmallRng, stop: &CancellationToken) {
     while sleep_unless_stopped(&mut rng, 500..3000, stop).await {
         billing.set_down(true);
@@ -178,7 +187,7 @@ async fn interrupt_billing(billing: &FakeBtcPay, mut rng: SmallRng, stop: &Cance
     }
 }
 
-/// Lets some milliseconds go by. Answers whether it goes on.
+/// Sleeps for a random number of milliseconds within `delay`. Returns `false` if stopped first.
 async fn sleep_unless_stopped(
     rng: &mut SmallRng,
     delay: std::ops::Range<u64>,
@@ -188,7 +197,7 @@ async fn sleep_unless_stopped(
     stop.run_until_cancelled(sleep(delay)).await.is_some()
 }
 
-/// Waits until all messages have come to an end, and looks whether everything adds up.
+/// Waits until all messages reach a final state, then checks all invariants.
 async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
     let healed_at = Instant::now();
     let deadline = healed_at + SETTLE_TIMEOUT;
@@ -215,9 +224,13 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
     let reasons: Vec<_> =
         all_messages.iter().filter_map(|message| message.reason.as_deref()).collect();
     eprintln!(
-        "{count} messages, {displayed_count} read, failed {reasons:?}; settled after {elapsed:?}"
+        "{count} messages, {displayed_count} displayed, failed {reasons:?}; settled after \
+         {elapsed:?}"
     );
-    // Else it has seen nothing.
-    ensure!(displayed_count > 0 && reasons.contains(&"node_rate_limited"), "nobody wrote too much");
+    // The round is meaningful only if some texts were displayed and the rate limit was reached.
+    ensure!(
+        displayed_count > 0 && reasons.contains(&"node_rate_limited"),
+        "expected at least one displayed text and one rate-limited message"
+    );
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! A gateway and the radios that it hears. Its way to the cluster can be cut; they stay on, and remember what they read.
+//! A simulated Meshtastic gateway and the radios in its range.
+//!
+//! Tests can cut the gateway's link to the cluster. The radios stay on and record the texts that
+//! they display.
 
 use std::{
     net::SocketAddr,
@@ -17,25 +20,25 @@ use tokio::{
 
 use super::invariants::DisplayedText;
 
-/// Radios at a place: the gateway, and one that it hears.
+/// Number of radios per site: the gateway and one radio in its range.
 const RADIOS: usize = 2;
-/// How long a gateway waits until it connects again.
+/// Delay before a disconnected gateway reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// How a gateway's way to the cluster is.
+/// State of a gateway's link to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkState {
-    /// There.
+    /// The link works normally.
     Up,
-    /// Gone, which both ends know.
+    /// The connection is closed at both ends.
     Closed,
-    /// Gone, which nobody has told the node.
+    /// The link is down, but the node's end of the connection stays open.
     Blackholed,
 }
 
-/// See the module.
+/// A running gateway with its radios and its proxied link to the cluster.
 pub(crate) struct Site {
-    /// The radios, such as `!a1b2c3d4`; the first is the gateway.
+    /// Ids of the radios, such as `!a1b2c3d4`. The first radio is the gateway.
     pub(crate) radios: Vec<String>,
     link: watch::Sender<LinkState>,
     displayed: Arc<Mutex<Vec<DisplayedText>>>,
@@ -44,7 +47,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Switches radios on whose gateway goes from node to node.
+    /// Starts the radios. The gateway connects to the next of `nodes` on each reconnect.
     pub(crate) async fn start(nodes: Vec<SocketAddr>, seed: [u8; 32]) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("mqtt://{}", listener.local_addr()?);
@@ -63,29 +66,29 @@ impl Site {
         Ok(Self { radios, link, displayed, opt_out, _tasks: tasks })
     }
 
-    /// Changes the gateway's way.
+    /// Sets the state of the gateway's link.
     pub(crate) fn set_link(&self, link: LinkState) {
         self.link.send_replace(link);
     }
 
-    /// Whoever has the radio that is no gateway has had enough of the web.
+    /// Makes the non-gateway radio opt out of web messages by sending `STOP`.
     pub(crate) fn opt_out(&self) {
         self.opt_out.notify_one();
     }
 
-    /// All that was to be read at its radios so far.
+    /// Returns all texts that the site's radios have displayed so far.
     pub(crate) fn displayed(&self) -> Vec<DisplayedText> {
-        self.displayed.lock().expect("nobody panics there").clone()
+        self.displayed.lock().expect("no thread panics while holding the lock").clone()
     }
 }
 
-/// Carries what the gateway and a node say, to the next node with each connection.
+/// Proxies the gateway's connections to the nodes in round-robin order.
 async fn run_proxy(
     listener: TcpListener,
     nodes: Vec<SocketAddr>,
     mut link: watch::Receiver<LinkState>,
 ) {
-    // The nodes find out by themselves that nobody is there.
+    // Keep blackholed sockets open, so that the nodes must detect the dead peer themselves.
     let mut half_open = Vec::new();
     for node in nodes.iter().cycle() {
         let Ok((mut gateway, _)) = listener.accept().await else { return };
@@ -104,7 +107,7 @@ async fn run_proxy(
     }
 }
 
-/// Takes down what the radios show, and says STOP to the relay once somebody has had enough.
+/// Records the texts that the radios display, and sends `STOP` to the relay after an opt-out.
 async fn run_radios(
     mut radios: RadioSimHandle,
     displayed: Arc<Mutex<Vec<DisplayedText>>>,
@@ -130,11 +133,14 @@ async fn run_radios(
             {
                 relay = Some(from);
             }
-            // What the relay itself answers is no web user's.
+            // Ignore the relay's own replies, which do not come from a web user.
             Some(RadioSimEvent::Text { from, .. }) if Some(from) == relay => {}
             Some(RadioSimEvent::Text { radio, text, .. }) => {
                 let radio = radios.node_numbers()[radio].to_string();
-                displayed.lock().expect("nobody panics there").push(DisplayedText { radio, text });
+                displayed
+                    .lock()
+                    .expect("no thread panics while holding the lock")
+                    .push(DisplayedText { radio, text });
             }
             Some(RadioSimEvent::Failed { .. }) => stop_sent = false,
             Some(_) => {}

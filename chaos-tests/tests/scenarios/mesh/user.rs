@@ -1,4 +1,4 @@
-//! A web user: buys a plan and writes to radios, at any node that answers.
+//! A simulated web user who buys a plan and sends messages to radios through any available node.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -17,56 +17,56 @@ use super::{
     invariants::{AccountBalance, MessageHistory},
 };
 
-/// The plan that people buy.
+/// Name of the plan that the users buy.
 pub(crate) const PLAN: &str = "wanderer";
-/// Messages that it has in a month.
+/// Number of messages that the plan allows per month.
 pub(crate) const MONTHLY_QUOTA: u64 = 20;
-/// A month, in seconds.
+/// Length of a subscription month in seconds.
 const MONTH_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// Between two looks.
+/// Interval between polls of the subscription.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long one look at what changes waits for something.
+/// Maximum time that one long poll waits for message changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// A web user and the nodes that the user can connect to.
 pub(crate) struct User {
     web: WebUser,
     nodes: Vec<SocketAddr>,
 }
 
-/// What somebody wrote.
+/// A message that a user sent or tried to send.
 #[derive(Clone, Debug)]
 pub(crate) struct SentMessage {
-    /// Its id, which is what it says as well.
+    /// Message id, which is also the message's text.
     pub(crate) id: String,
-    /// For which radio.
+    /// Id of the recipient radio.
     pub(crate) radio: String,
-    /// The code that it was refused with.
+    /// Error code, if the message was rejected.
     pub(crate) rejection: Option<String>,
 }
 
-/// What somebody ordered.
+/// A user's order for a plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
-    /// Its id.
+    /// Order id assigned by the server.
     pub(crate) id: String,
-    /// What it is for.
+    /// Number of months ordered.
     pub(crate) months: u64,
 }
 
-/// What a call was refused with; its other errors are those of the run.
+/// Returns the API error of a rejected request. Any other error is passed on and fails the test.
 fn into_rejection(error: anyhow::Error) -> Result<ApiError> {
     let found = error.downcast_ref().and_then(terminal_error).cloned();
     found.ok_or(error)
 }
 
 impl User {
-    /// Somebody who has a secret and was nowhere yet.
+    /// Creates a user from a secret, without contacting any node.
     pub(crate) fn new(name: String, secret: [u8; 16], nodes: &[SocketAddr]) -> Result<Self> {
         Ok(Self { web: WebUser::new(name, secret, nodes)?, nodes: nodes.to_vec() })
     }
 
-    /// Orders a plan, in two windows at once, pays for it, and waits until it is there.
+    /// Orders a plan through two nodes at once with the same idempotency key, and pays the invoice.
     pub(crate) async fn buy_plan(
         &self,
         billing: &FakeBtcPay,
@@ -84,14 +84,18 @@ impl User {
             self.web.with_retry(number + 1, order)
         );
         let (first, second) = (first?, second?);
-        ensure!(first == second, "somebody would pay an order twice: {first} {second}");
-        let text = |name: &str| first[name].as_str().context("an order is not as agreed");
+        ensure!(
+            first == second,
+            "the same idempotency key created two different orders: {first} {second}"
+        );
+        let text =
+            |name: &str| first[name].as_str().context("the order response is missing a field");
         let order = Order { id: text("order_id")?.to_owned(), months };
         billing.pay(text("checkout")?, &self.nodes).await?;
         Ok(order)
     }
 
-    /// Writes to a radio, with the same id until that is answered.
+    /// Sends a message to a radio, retrying with the same id until it is accepted or rejected.
     pub(crate) async fn send_message(&self, radio: &str, number: usize) -> Result<SentMessage> {
         let id = format!("{} {number}", self.web.name()).replace(' ', "-");
         let encrypted =
@@ -104,7 +108,7 @@ impl User {
         Ok(SentMessage { id, radio: radio.to_owned(), rejection })
     }
 
-    /// Waits until everything that was accepted has come to an end.
+    /// Waits until every accepted message is delivered or has failed.
     pub(crate) async fn wait_for_final_states(
         &self,
         sent: &[SentMessage],
@@ -126,13 +130,16 @@ impl User {
             cursor = changes.1;
             if Instant::now() > deadline {
                 let first = self.web.get(&format!("messages/{}", pending[0])).await?;
-                bail!("messages are still on their way: {pending:?}, of which {first}");
+                bail!(
+                    "timed out with messages still in transit: {pending:?}; the first is {first}"
+                );
             }
         }
         Ok(())
     }
 
-    /// What became of what was written. What was refused may be kept or not; what was accepted is.
+    /// Returns the history of each sent message. Accepted messages must have one, but rejected
+    /// messages may not.
     pub(crate) async fn fetch_histories(
         &self,
         sent: &[SentMessage],
@@ -143,24 +150,29 @@ impl User {
                 Ok(stored) => stored,
                 Err(error) => {
                     let missing = into_rejection(error)?;
-                    ensure!(rejection.is_some(), "an accepted message is gone: {id}: {missing}");
+                    ensure!(rejection.is_some(), "accepted message {id} is missing: {missing}");
                     continue;
                 }
             };
-            let states = stored["states"].as_array().context("a message has states")?.iter();
+            let states =
+                stored["states"].as_array().context("the message has no `states` array")?.iter();
             let state =
                 |state: &Value| Some((state["state"].as_str()?.to_owned(), state["at"].as_u64()?));
             histories.push(MessageHistory {
                 id: id.clone(),
                 radio: radio.clone(),
-                states: states.map(state).collect::<Option<_>>().context("states have times")?,
+                states: states
+                    .map(state)
+                    .collect::<Option<_>>()
+                    .context("a message state has no name or time")?,
                 reason: stored["reason"].as_str().map(str::to_owned),
             });
         }
         Ok(histories)
     }
 
-    /// What its plan has, beside what it paid for, as soon as all of that is there. Whoever has it not until then has less.
+    /// Polls until the account has all paid months, and returns its balance. After the deadline,
+    /// returns the incomplete balance.
     pub(crate) async fn wait_for_balance(
         &self,
         orders: &[Order],
@@ -172,14 +184,14 @@ impl User {
             let number = |name: &str| {
                 subscription[name].as_u64().with_context(|| format!("{name}: {subscription}"))
             };
-            // All of them began within minutes.
+            // Rounding up gives whole months, because all periods started only minutes ago.
             let months = |name| -> Result<u64> {
                 Ok(number(name)?.saturating_sub(unix_seconds()).div_ceil(MONTH_SECONDS))
             };
             let granted_months =
                 if subscription["plan"]["name"] == PLAN { months("until")? } else { 0 };
             if granted_months >= paid_months || Instant::now() > deadline {
-                // Who has paid again has another month's at once.
+                // A repeat payment adds another month's quota immediately.
                 let (quota, remaining) =
                     (MONTHLY_QUOTA * months("month_ends")?, number("messages_left")?);
                 return Ok(AccountBalance { quota, remaining, granted_months, paid_months });

@@ -1,7 +1,8 @@
-//! Subscribers of Mosaic on three simulated nodes whose leaders die: each gets all that was accepted, and nothing twice.
+//! Checks that Mosaic subscribers on three simulated nodes receive every accepted record exactly
+//! once while leaders crash.
 //!
-//! The seed (`SIM_SEEDS`) decides who dies when. A run does not repeat to the bit: signatures are checked by another
-//! thread.
+//! The seed (`SIM_SEEDS`) selects which node crashes and when. Runs are not fully deterministic,
+//! because signatures are verified on another thread.
 
 #[path = "../../../../cluster/tests/sim/seeds.rs"]
 mod seeds;
@@ -26,10 +27,10 @@ use self::sim_node::{Endpoint, SimNode};
 
 const AUTHORS: u8 = 4;
 const CRASHES: u8 = 4;
-/// In simulated time.
+/// Maximum time for a subscriber to catch up, in simulated time.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one subscription has been told.
+/// Ids of the records that one subscription has received.
 type SeenRecords = watch::Sender<BTreeSet<Reference>>;
 
 #[test]
@@ -50,7 +51,7 @@ async fn run(seed: u64) -> Result<()> {
     let mut nodes = SimNode::new_cluster(seed);
     try_join_all(nodes.iter_mut().map(SimNode::start)).await?;
     let endpoints = nodes.each_ref().map(|node| node.endpoint.clone());
-    // Three ways to ask for all of it.
+    // Each of the three filters matches all records.
     let elements = [
         FilterElement::Authors(
             (0..AUTHORS).map(|author| author_key(author).public_key()).collect(),
@@ -69,14 +70,15 @@ async fn run(seed: u64) -> Result<()> {
             let (written, ()) =
                 tokio::try_join!(writers, restart_random_leader(&mut nodes, &mut rng))?;
             accepted.extend(written.into_iter().flatten());
-            // After each death: who lived through it has to have all without asking anew.
+            // After each crash, subscribers on surviving nodes must receive all records without
+            // resubscribing.
             for (index, seen) in seen.iter().enumerate() {
                 let has_all = timeout(TIMEOUT, seen.subscribe().wait_for(|seen| *seen == accepted))
                     .await
                     .is_ok();
                 ensure!(
                     has_all,
-                    "subscriber {index} has {} of {}",
+                    "subscriber {index} received {} of {} records",
                     seen.borrow().len(),
                     accepted.len()
                 );
@@ -85,7 +87,7 @@ async fn run(seed: u64) -> Result<()> {
         Ok(())
     };
     tokio::select! {
-        biased; // what a subscriber finds wrong says more
+        biased; // A subscriber's error is more specific than the workload's.
         failed = try_join_all(subscribers) => failed.map(drop),
         result = workload => result,
     }
@@ -94,7 +96,7 @@ async fn run(seed: u64) -> Result<()> {
 async fn restart_random_leader(nodes: &mut [SimNode], rng: &mut SmallRng) -> Result<()> {
     sleep(Duration::from_millis(rng.random_range(0..200))).await;
     let leaders = nodes.iter_mut().filter(|node| node.is_leader());
-    let leader = leaders.choose(rng).context("nobody leads")?;
+    let leader = leaders.choose(rng).context("no node leads a shard")?;
     leader.crash();
     sleep(Duration::from_millis(rng.random_range(0..3000))).await;
     leader.start().await
@@ -108,8 +110,8 @@ fn tags() -> Vec<u8> {
     Tag::notify(&author_key(AUTHORS).public_key())
 }
 
-/// Submits some records, at one node after the other until they are accepted: the first author each by itself, the others
-/// several without waiting.
+/// Submits 8 records, trying each node in turn until they are accepted. The first author submits
+/// one at a time, and the others pipeline several.
 async fn submit_records(endpoints: &[Endpoint], author: u8, round: u8) -> Result<Vec<Reference>> {
     let batch_size = 1 + usize::from(author);
     let sign = |number| {
@@ -159,7 +161,8 @@ async fn try_submit(mut stream: MessageStream, records: &[Record]) -> Result<boo
     Ok(true)
 }
 
-/// Follows a filter for ever, and anew only when its own node has died.
+/// Subscribes to a filter indefinitely, and resubscribes only when the subscriber's own node
+/// crashes.
 async fn run_subscriber(
     endpoint: &Endpoint,
     element: &FilterElement,
@@ -175,7 +178,10 @@ async fn run_subscriber(
             match message {
                 MosaicMessage::Record(_, bytes) => {
                     let id = Record::parse(bytes)?.id();
-                    ensure!(seen.send_if_modified(|seen| seen.insert(id)), "twice: {element:?}");
+                    ensure!(
+                        seen.send_if_modified(|seen| seen.insert(id)),
+                        "received a record twice for filter {element:?}"
+                    );
                 }
                 MosaicMessage::LocallyComplete(_) => {}
                 other => bail!("{other:?}: {element:?}"),

@@ -1,4 +1,5 @@
-//! Three Mosaic servers on simulated nodes: one thread, paused time, a simulated network and simulated disks.
+//! Three Mosaic servers on simulated nodes, with one thread, paused time, and a simulated network
+//! and disks.
 
 use std::{
     net::IpAddr,
@@ -23,34 +24,38 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 const NODE_IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// How long a disk takes: long enough for crashes to find something unsynced.
+/// Simulated sync latency, long enough that crashes lose some unsynced writes.
 const SYNC_LATENCY: Duration = Duration::from_millis(20);
 
-/// Time and chance, the same for all nodes.
+/// Simulated clock and random number generator shared by all nodes.
 struct SimEnv(Instant, Mutex<SmallRng>);
 
 impl Clock for SimEnv {
     fn wall_ms(&self) -> u64 {
-        1_800_000_000_000 + u64::try_from(self.0.elapsed().as_millis()).expect("it is short")
+        1_800_000_000_000
+            + u64::try_from(self.0.elapsed().as_millis())
+                .expect("the elapsed milliseconds fit in a u64")
     }
 }
 
 impl Entropy for SimEnv {
     fn fill(&self, bytes: &mut [u8]) {
-        self.1.lock().expect("nobody panicked").fill_bytes(bytes);
+        self.1.lock().expect("no thread panics while holding the lock").fill_bytes(bytes);
     }
 }
 
-/// Where clients reach a node while it is up; the token falls with its process.
+/// The client endpoint of a node, available while the node is up. The token is canceled when the
+/// node crashes.
 #[derive(Clone, Default)]
 pub(super) struct Endpoint(watch::Sender<Option<(InProcessServer, CancellationToken)>>);
 
 impl Endpoint {
-    /// Waits until the node is up.
+    /// Waits until the node is up and opens a connection to it.
     pub(super) async fn connect(&self, client: u8) -> MessageStream {
         let mut receiver = self.0.subscribe();
-        let current = receiver.wait_for(Option::is_some).await.expect("we have the sender");
-        let (server, cancel) = current.as_ref().expect("it was waited for");
+        let current =
+            receiver.wait_for(Option::is_some).await.expect("`self` holds the watch sender");
+        let (server, cancel) = current.as_ref().expect("`wait_for` returned a `Some` value");
         let (client_io, server_io) = tokio::io::duplex(4096);
         let connection = server.serve(Box::new(server_io), IpAddr::from([192, 0, 2, client]));
         tokio::spawn(cancel.clone().run_until_cancelled_owned(connection));
@@ -58,7 +63,7 @@ impl Endpoint {
     }
 }
 
-/// A node's disks, and its process.
+/// A simulated node: its disks and, while it is up, its running process.
 pub(super) struct SimNode {
     pub(super) endpoint: Endpoint,
     id: NodeId,
@@ -69,7 +74,7 @@ pub(super) struct SimNode {
 }
 
 impl SimNode {
-    /// Three that are off.
+    /// Creates three nodes without starting them.
     pub(super) fn new_cluster(seed: u64) -> [Self; 3] {
         let sim_env = Arc::new(SimEnv(Instant::now(), Mutex::new(SmallRng::seed_from_u64(seed))));
         let fabric = SimFabric::new(seed);
@@ -88,7 +93,7 @@ impl SimNode {
         })
     }
 
-    /// Starts the node, and waits until it serves.
+    /// Starts the node and waits until it is ready.
     pub(super) async fn start(&mut self) -> anyhow::Result<()> {
         let (cancel, queued) = (CancellationToken::new(), Arc::new(Notify::new()));
         let wake = Arc::clone(&queued);
@@ -137,15 +142,15 @@ impl SimNode {
         Ok(())
     }
 
-    /// Whether it leads a shard.
+    /// Returns `true` if the node leads at least one shard.
     pub(super) fn is_leader(&self) -> bool {
         let mut shards = self.process.iter().flat_map(|(node, ..)| node.shards().all());
         shards.any(|shard| shard.fence().is_some())
     }
 
-    /// Cuts its power.
+    /// Crashes the node and discards its unsynced log writes.
     pub(super) fn crash(&mut self) {
-        let (node, log, cancel) = self.process.take().expect("it runs");
+        let (node, log, cancel) = self.process.take().expect("the node should be running");
         self.endpoint.0.send_replace(None);
         cancel.cancel();
         self.fabric.crash(self.id);
