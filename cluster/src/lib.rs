@@ -73,7 +73,9 @@
 //! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
 //! - `maintenance`: checkpoints, scrubbing and storage key rotation.
 //! - `coordination`: bootstrap, heartbeats, elections, draining and reactions to disk failures.
-//! - `relay`, `entities` and `mailbox`: routing, sessions, entity transactions and delivery.
+//! - `entities`: entity transactions, outboxes and watches.
+//! - `relay`: routing, sessions and the services of a shard's leader.
+//! - `mailbox`: the actors that deliver each mailbox's messages.
 //! - `blobs`: replication of large data outside the Raft log.
 //! - `readiness`: decides whether the node is ready to serve clients.
 //! - `replicas`: the Raft replicas that run on this node, and their stores.
