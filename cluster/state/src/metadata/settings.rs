@@ -44,13 +44,13 @@ const DEVICE_RATE: (&str, &str) = ("device-bandwidth", "from 1KiB, or none");
 const LINK_RATE: (&str, &str) = ("connection-bandwidth", "from 1KiB, or none");
 const REGISTRATIONS_PER_HOUR: (&str, &str) = ("registrations-per-hour", "up to 1000000, or none");
 const SENDER_SHARE: (&str, &str) = ("sender-share", "from 1 to 100");
-const NEWCOMERS_SHARE: (&str, &str) = ("new-device-share", "from 1 to 100");
+const NEW_DEVICE_SHARE: (&str, &str) = ("new-device-share", "from 1 to 100");
 const MAILBOX_MESSAGES: (&str, &str) = ("mailbox-messages", "from 100 to 100000");
 const MAILBOX_SIZE: (&str, &str) = ("mailbox-size", "from 1MiB to 1GiB");
 const UNREGISTERED_MESSAGES: (&str, &str) = ("unregistered-messages", "from 1 to 10000");
 const UNREGISTERED_SIZE: (&str, &str) = ("unregistered-size", "from 1KiB to 64MiB");
 const DEDUP_WINDOW: (&str, &str) = ("dedup-window", "from 1m to 1day");
-const NEWCOMERS_ROOM: (&str, &str) = ("new-device-disk-share", "from 1 to 100");
+const NEW_DEVICE_DISK_SHARE: (&str, &str) = ("new-device-disk-share", "from 1 to 100");
 const CONNECTIONS_BY_ADDRESS: (&str, &str) = ("connections-per-address", "up to 1000000, or none");
 
 /// Cluster-wide settings, replicated to every node through the metadata group.
@@ -225,7 +225,7 @@ impl ClusterSettings {
             (REGISTRATIONS_PER_HOUR, runtime.registrations_per_hour.into(), 0, 1_000_000),
             (REGISTRATIONS_BURST, runtime.registrations_burst.into(), 1, 1_000_000),
             (SENDER_SHARE, quotas.shares.sender_percent.into(), 1, 100),
-            (NEWCOMERS_SHARE, quotas.shares.new_devices_percent.into(), 1, 100),
+            (NEW_DEVICE_SHARE, quotas.shares.new_devices_percent.into(), 1, 100),
             (MAILBOX_MESSAGES, quotas.max_mailbox_messages.into(), 100, 100_000),
             (MAILBOX_SIZE, quotas.max_mailbox_bytes, MIB, 1024 * MIB),
             (UNREGISTERED_MESSAGES, quotas.max_unregistered_messages.into(), 1, 10_000),
@@ -239,7 +239,7 @@ impl ClusterSettings {
             ),
             (SENDER_SIZE, zero_as_unlimited(runtime.sender_bytes), MIN_SENDER_QUOTA.1, u64::MAX),
             (SENDER_FILES_SIZE, zero_as_unlimited(runtime.sender_file_bytes), MIB, u64::MAX),
-            (NEWCOMERS_ROOM, runtime.new_device_capacity_percent.into(), 1, 100),
+            (NEW_DEVICE_DISK_SHARE, runtime.new_device_capacity_percent.into(), 1, 100),
             // The network lists are limited because every request scans them.
             (SHARED_NETWORKS, runtime.shared_networks.len() as u64, 0, 100),
             (BANNED_NETWORKS, runtime.banned_networks.len() as u64, 0, 1_000),
