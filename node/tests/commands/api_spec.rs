@@ -1,10 +1,14 @@
-//! The OpenAPI document, to the letter. A file of its own, whose name has the longest test begin among the first.
+//! Checks that the HTTP API conforms to its OpenAPI document.
+//!
+//! This is the slowest test. It has its own module, whose name sorts early, so that it starts
+//! early.
 
 use std::path::Path;
 
 use crate::{interop::run_script, support::DevCluster};
 
-/// No call that it allows is refused, none that it forbids is taken, and each answer is as it says.
+/// The API must accept every request that the OpenAPI document allows and reject all others. Every
+/// response must match the document.
 #[test]
 fn api_conforms_to_openapi_spec_under_schemathesis() {
     let dir = tempfile::tempdir().unwrap();
@@ -17,6 +21,6 @@ fn api_conforms_to_openapi_spec_under_schemathesis() {
         &[&nodes[0].url],
         Path::new(""),
     );
-    // It ends with an error where it found something.
+    // `run_script` also checks the exit code, which is nonzero if Schemathesis finds a violation.
     assert!(output.is_none_or(|output| output.contains(" passed, ")));
 }

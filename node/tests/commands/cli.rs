@@ -1,4 +1,4 @@
-//! The command line as a stranger meets it: real binary, exit codes, messages.
+//! Tests the exit codes and error messages of the command line.
 
 use std::{
     net::TcpListener,
@@ -11,7 +11,7 @@ fn heliograph(args: &[&str]) -> Output {
     command.args(args).output().unwrap()
 }
 
-/// Exit code and standard error, with the directory's name taken out.
+/// Runs `heliograph` and returns its exit code and standard error, with `dir` removed from paths.
 fn exit_code_and_stderr(dir: &Path, args: &[&str]) -> (i32, String) {
     let output = heliograph(args);
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -37,7 +37,7 @@ fn init_tls_writes_valid_config_and_does_not_overwrite() {
     assert_eq!(code, 3);
     assert!(stderr.starts_with("heliograph: tls/cluster.toml already exists"), "{stderr}");
 
-    // What it wrote for the node is all that the node needs.
+    // The generated configuration must be valid without any edits.
     let check = ["serve", "--check", "--config", &path_string(&dir.path().join("tls/node-1.toml"))];
     let (code, stderr) = exit_code_and_stderr(dir.path(), &check);
     assert_eq!((code, stderr.as_str()), (0, ""));
@@ -99,7 +99,8 @@ fn dev_fails_before_startup_if_port_is_in_use() {
     assert!(!dir.path().join("data/node-1/log").exists());
 }
 
-/// The variable enables bugs that lose data, so an ordinary build must not even read it.
+/// `HELIOGRAPH_MUTANT` enables bugs that lose data, so an ordinary build must not even read that
+/// variable.
 #[test]
 #[cfg(not(feature = "injected-bugs"))]
 fn ordinary_build_has_no_injected_bugs() {

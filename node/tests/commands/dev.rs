@@ -1,10 +1,10 @@
-//! `heliograph dev` as a stranger meets it: real processes, real signals, HTTP from outside.
+//! Tests `heliograph dev` with real processes, signals and HTTP requests.
 
 use std::{fs, path::Path};
 
 use crate::support::{self, DevCluster, HttpClient};
 
-/// A message of `alice` to `bob` with content "hello".
+/// Returns the JSON body of a message to `bob` with the content "hello".
 fn message(id: &str) -> String {
     format!(
         r#"{{"recipient_id":"bob","message_id":"{id}","priority":"normal","content":"aGVsbG8="}}"#
@@ -16,7 +16,7 @@ fn message_ids(body: &serde_json::Value) -> Vec<String> {
     messages.map(|message| message["message_id"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Asks `node` until bob's pending messages are `expected`.
+/// Polls `node` until the ids of Bob's pending messages equal `expected`.
 fn wait_for_pending(node: &HttpClient, bob: &str, expected: &[&str]) {
     support::eventually(30, || {
         let response = node.get("/api/v1/messages/receive/bob", bob);
@@ -39,7 +39,7 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
     assert_eq!(a.post("/api/v1/messages/send", &alice, &message("m1")).unwrap().0, 202);
     wait_for_pending(&c, &bob, &["m1"]);
 
-    // Killed, reported with the way back, not restarted; the others go on.
+    // `dev` reports a killed node and prints how to restart it. The other nodes keep serving.
     support::kill(nodes[1].pid);
     dev.wait_for_line("node 2 exited (signal: 9");
     dev.wait_for_line("2 nodes are still running. To restart the stopped node:\n  kill -USR1 ");
@@ -49,9 +49,10 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
         other => Err(other),
     });
     wait_for_pending(&c, &bob, &["m1", "m2"]);
-    assert!(b.get("/livez", "").is_none(), "nothing restarts by itself");
+    assert!(b.get("/livez", "").is_none(), "a killed node should not restart automatically");
 
-    // Brought back as printed, it is one of the cluster again: it ends with it, too.
+    // The printed command restarts the node under the same supervisor, so the node also stops with
+    // the cluster.
     let printed = dev.output();
     let command =
         printed.split("To restart the stopped node:").nth(1).unwrap().lines().nth(1).unwrap();
@@ -83,8 +84,8 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 #[test]
 fn printed_quickstart_works_when_pasted() {
     if !support::is_installed("curl") {
-        // A fresh machine may lack it; CI installs it.
-        eprintln!("skipped: there is no curl");
+        // A new development machine may not have curl. CI installs it.
+        eprintln!("skipped: curl is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -94,9 +95,13 @@ fn printed_quickstart_works_when_pasted() {
     let output = dev.output();
     let script = output.split("paste this into a shell:").nth(1).unwrap();
     let script = script.split("To test failover").next().unwrap();
-    assert!(!script.contains('#'), "an interactive zsh knows no comments");
+    assert!(
+        !script.contains('#'),
+        "the script should have no comments, because interactive zsh rejects them"
+    );
     for shell in ["bash", "dash", "zsh"].into_iter().filter(|shell| support::is_installed(shell)) {
-        // They talk within one second, and each has devices of its own.
+        // The script derives device ids from the current second. Use the shell's name instead, so
+        // that runs within the same second do not collide.
         let transcript = support::paste_into_shell(
             shell,
             &script.replace("run=$(date +%s)", &format!("run={shell}")),
@@ -107,7 +112,7 @@ fn printed_quickstart_works_when_pasted() {
             panic!("{shell}: {transcript}")
         };
         assert!(sent.contains(r#""status":"queued""#), "{transcript}");
-        // "hello bob", sealed by nothing but Base64.
+        // The content is "hello bob" in Base64, without encryption.
         assert!(received.contains(r#""content":"aGVsbG8gYm9i""#), "{transcript}");
         assert!(acknowledged.contains(r#""acknowledged":1"#), "{transcript}");
         assert_eq!(empty, "[]", "{transcript}");
@@ -131,8 +136,8 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     let log = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(log.contains("is in use by another process; stop that process"), "{log}");
 
-    // The node ends with its supervisor: its directory is free. Somebody else takes it: a new node
-    // ends early, and dev says why.
+    // Killing the supervisor stops the node and releases its data directory. The test then takes
+    // the lock, so the next node fails to start and `dev` must report why.
     dev.kill();
     let lock = open_lock_file(&data_dir);
     support::eventually(30, || lock.try_lock().map_err(|error| error.to_string()));

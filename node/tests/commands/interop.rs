@@ -1,5 +1,7 @@
-//! Clients that know nothing but the published document, as programs of their own (`node/tests/interop`), against
-//! a cluster with the configuration of the operator's guide: a phone gets in at the first try.
+//! Interoperability tests with independent clients, whose scripts are in `node/tests/interop`.
+//!
+//! The clients are written from the published specifications alone. They must work on the first
+//! attempt with a cluster that is configured as in the operations guide.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,12 +13,13 @@ use crate::{
     tls_cluster::{self, TlsNode},
 };
 
-/// What they import, as `.ci/run` installs it.
+/// Returns the directory in which `.ci/run` installs the scripts' Python and npm packages.
 pub(crate) fn packages_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/interop")
 }
 
-/// What a program says, if there is what it needs.
+/// Runs an interop script, asserts that it succeeds, and returns its standard output. Returns
+/// `None` if `program` or `required_package` is not installed.
 pub(crate) fn run_script(
     program: &str,
     script: &str,
@@ -26,7 +29,7 @@ pub(crate) fn run_script(
 ) -> Option<String> {
     let packages = packages_dir();
     if !support::is_installed(program) || !packages.join(required_package).exists() {
-        eprintln!("skipped: {program} with {required_package} is not there");
+        eprintln!("skipped: {program} or {required_package} is not installed");
         return None;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(script);
@@ -48,7 +51,7 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     let nodes = tls_cluster::start(dir.path(), 397);
     nodes.iter().for_each(TlsNode::wait_until_ready);
     let ca_file = dir.path().join("tls/client-ca.crt");
-    // With a slash at its end, as people type it.
+    // Users often type the URL with a trailing slash.
     let gateway = |node: &TlsNode| format!("https://127.0.0.1:{}/", node.http);
     let args = [&gateway(&nodes[0]), ca_file.to_str().unwrap(), &gateway(&nodes[2])];
     let python = run_script("python3", "phone.py", "python/websockets", &args, &ca_file);
@@ -107,11 +110,11 @@ fn mqtt_listener_interoperates_with_paho() {
     assert!(output.is_none_or(|output| output == "passed"));
 }
 
-/// In a real browser, over two nodes, as whoever follows the README sees it.
+/// Follows the README in a real browser, with two users on different nodes.
 #[test]
 fn two_browsers_exchange_messages_in_web_app() {
     if !support::is_installed("chromium") {
-        eprintln!("skipped: there is no chromium");
+        eprintln!("skipped: chromium is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -127,11 +130,11 @@ fn two_browsers_exchange_messages_in_web_app() {
     assert!(output.is_none_or(|output| output == "passed"));
 }
 
-/// The same for the page that writes to radios, by somebody who has none: a second terminal is one.
+/// Tests the Meshtastic web app in a real browser, with `heliograph radio` as a simulated radio.
 #[test]
 fn web_app_exchanges_messages_with_radio() {
     if !support::is_installed("chromium") {
-        eprintln!("skipped: there is no chromium");
+        eprintln!("skipped: chromium is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
-//! The commands of the binary, on real processes.
+//! End-to-end tests that run the `heliograph` binary as real processes.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers report failure by panicking")]
 
 mod admin;
 mod api_spec;

@@ -1,4 +1,7 @@
-//! Web users write to radios while nodes die: what was accepted arrives, once. And what operators do with `heliograph mesh`.
+//! Tests Meshtastic delivery and the `heliograph mesh` commands.
+//!
+//! Every accepted message from a web user must reach its radio exactly once, even if a node
+//! crashes.
 
 use std::{
     collections::BTreeMap,
@@ -20,12 +23,14 @@ use crate::{
     tls_cluster,
 };
 
-/// A packet takes the air for two seconds, and each text brings two others.
+/// Timeout for each step. A packet takes 2 seconds of airtime, and each text message causes two
+/// more packets.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const MESSAGES_PER_USER: usize = 3;
 const PLANS: &str = r#"[{name="free",messages=5},{name="wanderer",messages=50}]"#;
 
-/// Until it is answered: the gateway has to hear the radio first, and nodes go away.
+/// Retries `request` until it succeeds or `TIMEOUT` passes. Requests fail until the gateway has
+/// heard from the radio, and while a node is down.
 async fn retry<T>(mut request: impl AsyncFnMut() -> Result<T, ClientError>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -55,7 +60,7 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
     let seed = Seed { identity: [1; 32], run: [2; 32] };
     let mut radios = start(config, &seed, mqtt_urls).unwrap();
     let mut users = Vec::new();
-    // The gateway is at the first node, they are at the others.
+    // The gateway connects to the first node, so connect the users to the other two.
     for (node, radio) in [(1, 1), (2, 2)] {
         let client = Client::new(&nodes[node].url, &ClientConfig::default()).unwrap();
         let secret = [u8::try_from(node).unwrap(); 16];
@@ -73,7 +78,7 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
     let receive_all = async {
         while received.len() < users.len() * MESSAGES_PER_USER {
             if let RadioSimEvent::Text { text, .. } =
-                radios.next_event().await.expect("they are on")
+                radios.next_event().await.expect("the simulated radios run until the test ends")
             {
                 *received.entry(text).or_default() += 1;
                 if received.len() == 1 {
@@ -82,7 +87,7 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
             }
         }
     };
-    timeout(TIMEOUT, receive_all).await.expect("all texts arrive");
+    timeout(TIMEOUT, receive_all).await.expect("all messages should arrive before the timeout");
     dev.restart_exited_nodes();
     for (user, _) in &users {
         let (mut cursor, mut delivered) = (0, 0);
@@ -98,17 +103,18 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
     check_operator_commands(&users[0].0, &radios.node_numbers()[0].to_string(), dir.path()).await;
 }
 
-/// `heliograph mesh`: what it prints, or why it fails.
+/// Runs `heliograph mesh`. Returns standard output on success and standard error on failure.
 fn run_mesh(command: &[&str], target: &[&str]) -> Result<String, String> {
     let output = support::heliograph(&[&["mesh"], command, target].concat());
     if output.status.success() { Ok(utf8(&output.stdout)) } else { Err(utf8(&output.stderr)) }
 }
 
-/// Operators find a message of somebody who has written three, give two back, and a plan.
+/// Looks up a message, refunds two messages and grants a plan. `user` must have sent three
+/// messages.
 async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     let account = user.node_id();
     let target = ["--account", &account, "--data-dir", dir.to_str().unwrap()];
-    // A node is on its way back.
+    // Retry, because the killed node may still be restarting.
     let history = support::eventually(60, || run_mesh(&["message", "0-0"], &target));
     let words: Vec<_> = history.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "through"], "{history}");
@@ -124,8 +130,8 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     assert_eq!(retry(request).await["messages_left"], 50);
 }
 
-/// Signs in as firmware does, which knows nothing newer than TLS 1.2 and MQTT 3.1.1. Answers the connection, or the
-/// code of the refusal.
+/// Connects like Meshtastic firmware, with TLS 1.2 and MQTT 3.1.1. Returns the connection, or the
+/// CONNACK return code if the login is rejected.
 fn mqtt_connect(
     tls: &Path,
     port: u16,
@@ -167,7 +173,8 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     let gateway = |verb| run_mesh(&["gateway", verb, RADIO], &target);
     assert!(support::eventually(60, list).contains("no gateway has connected yet"));
 
-    // As the radio's own tool gets it from a shell.
+    // Let a shell split the printed command, to get the arguments that the `meshtastic` CLI would
+    // receive.
     let output = gateway("add").unwrap();
     let line = output.lines().find_map(|line| line.strip_prefix("  meshtastic ")).unwrap();
     let words = support::run_bash(&format!("printf '%s\\n' {line}"));
@@ -177,7 +184,11 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     assert_eq!(others, ["true", "false", "Ann's hut"]);
 
     let login = (setting("mqtt.username"), setting("mqtt.password"));
-    assert_eq!(mqtt_connect(&tls, mqtt, (RADIO, "large4cats")).err(), Some(4), "a wrong password");
+    assert_eq!(
+        mqtt_connect(&tls, mqtt, (RADIO, "large4cats")).err(),
+        Some(4),
+        "a wrong password should be rejected"
+    );
     let _connection = mqtt_connect(&tls, mqtt, login).unwrap();
     support::eventually(30, || {
         list().and_then(|listing| listing.contains(RADIO).then_some(()).ok_or(listing))
@@ -190,7 +201,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     assert_eq!(
         mqtt_connect(&tls, mqtt, login).err(),
         Some(4),
-        "the same code as for a wrong password"
+        "a removed gateway should get the same return code as a wrong password"
     );
     assert!(gateway("remove").unwrap_err().contains("has no password"));
 }

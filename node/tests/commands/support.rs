@@ -1,4 +1,4 @@
-//! A running `heliograph dev`, and HTTP from outside.
+//! Test helpers for running `heliograph` processes and sending HTTP requests to them.
 
 use std::{
     fmt::Debug,
@@ -21,22 +21,22 @@ use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// How long a cluster of unoptimised builds on a busy machine may take to get ready.
+/// Maximum time for a cluster to become ready. Allows for debug builds on a busy machine.
 const READY_TIMEOUT_SECONDS: u64 = 150;
 
-/// What is shown of each node's log where a test fails.
+/// Maximum number of bytes of each node's log to print when a test fails.
 const MAX_PRINTED_LOG_BYTES: usize = 256 << 10;
 
-/// The shards that `dev` makes for up to three nodes.
+/// Number of shards that `heliograph dev` creates for up to three nodes.
 pub(crate) const SHARDS: usize = 3;
-/// The same, and the registry.
+/// Number of Raft groups in a `heliograph dev` cluster: the shards plus the metadata group.
 pub(crate) const GROUPS: usize = SHARDS + 1;
 
-/// The public key of RFC 8032, test 1: not any 32 bytes are one.
+/// The Ed25519 public key from RFC 8032, test 1. Arbitrary 32 bytes are not always a valid key.
 pub(crate) const PUBLIC_KEY: &str =
     "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
 
-/// Repeats `attempt` until it succeeds; panics with its last answer after `seconds`.
+/// Repeats `attempt` until it succeeds. Panics with the last error after about `seconds` seconds.
 pub(crate) fn eventually<T, E: Debug>(
     seconds: u64,
     mut attempt: impl FnMut() -> Result<T, E>,
@@ -45,38 +45,39 @@ pub(crate) fn eventually<T, E: Debug>(
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(error) if attempts_left == 0 => panic!("not within {seconds} s: {error:?}"),
+            Err(error) if attempts_left == 0 => {
+                panic!("condition not met within {seconds} s: {error:?}")
+            }
             Err(_) => attempts_left -= 1,
         }
         sleep_poll_interval();
     }
 }
 
-/// A tenth of a second between two looks at something outside of this process, which tells nothing
-/// by itself.
+/// Sleeps for 100 ms between polls of another process.
 #[expect(clippy::disallowed_methods, reason = "polls another process, with a deadline")]
 fn sleep_poll_interval() {
     thread::sleep(Duration::from_millis(100));
 }
 
-/// Leaves a cluster alone: for what only time does.
-#[expect(clippy::disallowed_methods, reason = "nothing happens that could be waited for")]
+/// Sleeps for `duration`. Use this only when the test needs time itself to pass.
+#[expect(clippy::disallowed_methods, reason = "there is no event to wait for")]
 pub(crate) fn idle(duration: Duration) {
     thread::sleep(duration);
 }
 
-/// Seconds since the Unix epoch, for `X-MOSA-Timestamp`.
-#[expect(clippy::disallowed_methods, reason = "the front door compares with the wall clock")]
+/// Returns the seconds since the Unix epoch, for the `X-MOSA-Timestamp` header.
+#[expect(clippy::disallowed_methods, reason = "the node checks timestamps against the wall clock")]
 pub(crate) fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// Runs the binary to its end.
+/// Runs `heliograph` with `args` and waits for it to exit.
 pub(crate) fn heliograph(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_heliograph")).args(args).output().unwrap()
 }
 
-/// One process, started by hand. Dropping it kills it.
+/// A `heliograph` child process that is killed on drop.
 pub(crate) struct TestProcess(pub(crate) Child);
 
 impl TestProcess {
@@ -86,7 +87,7 @@ impl TestProcess {
         Self(command.stderr(Stdio::null()).spawn().unwrap())
     }
 
-    /// As [`start`].
+    /// Starts `heliograph ARGS --data-dir DIR` as a process that is killed on drop.
     pub(crate) fn spawn(args: &[&str], dir: &Path) -> Self {
         Self(spawn_with_data_dir(args, dir))
     }
@@ -94,40 +95,40 @@ impl TestProcess {
 
 impl Drop for TestProcess {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Starts the binary with `--data-dir DIR`.
+/// Starts `heliograph ARGS --data-dir DIR` with standard error piped.
 pub(crate) fn spawn_with_data_dir(args: &[&str], dir: &Path) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
     command.args(args).arg("--data-dir").arg(dir);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// Ctrl-C to a process that [`start`] started: its exit code and standard error.
+/// Sends SIGINT to a process from `spawn_with_data_dir`. Returns its exit code and standard error.
 pub(crate) fn interrupt(child: Child) -> (Option<i32>, String) {
     signal(child.id(), Signal::INT);
     let output = child.wait_with_output().unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// Whether the program is there.
+/// Returns `true` if `program` is on the `PATH`.
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
-/// Pastes a script into an interactive shell without anybody's settings; answers what it printed, and
-/// nothing on standard error but prompts.
+/// Pastes a script into an interactive shell without user settings, and returns its standard
+/// output. Panics if the shell prints an error.
 pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
     let mut command = Command::new(shell);
     let home = tempfile::tempdir().unwrap();
     command.arg("-i");
     if shell == "zsh" {
-        // Else it marks lines that did not end.
+        // By default, zsh prints a marker after output that has no final newline.
         command.args(["+o", "promptsp"]);
     }
     command.env("HOME", home.path()).envs([("PS1", ""), ("PS2", ""), ("PROMPT", "")]);
@@ -141,7 +142,7 @@ pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
     utf8(&output.stdout)
 }
 
-/// Runs a script as if it was pasted, and answers what it printed.
+/// Runs a script with Bash, asserts that it succeeds, and returns its standard output.
 pub(crate) fn run_bash(script: &str) -> String {
     let output = Command::new("bash").args(["-eu", "-c", script]).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -149,18 +150,18 @@ pub(crate) fn run_bash(script: &str) -> String {
     stdout
 }
 
-/// `kill -9`.
+/// Sends SIGKILL to a process.
 pub(crate) fn kill(pid: u32) {
     signal(pid, Signal::KILL);
 }
 
-/// Sends a signal.
+/// Sends `signal` to the process `pid`.
 pub(crate) fn signal(pid: u32, signal: Signal) {
     let pid = Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     kill_process(pid, signal).unwrap();
 }
 
-/// A node as `cluster.json` names it.
+/// A node's entry in the `cluster.json` file that `heliograph dev` writes.
 pub(crate) struct DevNode {
     pub(crate) pid: u32,
     pub(crate) url: String,
@@ -169,7 +170,7 @@ pub(crate) struct DevNode {
     pub(crate) config: String,
 }
 
-/// A running `heliograph dev`. Dropping it kills it, and with it its nodes.
+/// A running `heliograph dev` process. Dropping this value kills the process and its nodes.
 pub(crate) struct DevCluster {
     child: Child,
     dir: std::path::PathBuf,
@@ -184,14 +185,14 @@ impl DevCluster {
         Self::start_with_env(dir, nodes, &[])
     }
 
-    /// With settings of all nodes, as the environment names them.
+    /// Starts a cluster and passes `settings` to all nodes as environment variables.
     pub(crate) fn start_with_env(dir: &Path, nodes: u16, settings: &[(&str, &str)]) -> Self {
         let port = free_ports(nodes);
         let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph"))
             .args(["dev", "--nodes", &nodes.to_string(), "--http-port", &port.to_string()])
             .arg("--data-dir")
             .arg(dir)
-            // Which the page shows.
+            // The web app displays the operator's name.
             .env("HELIOGRAPH_OPERATOR__NAME", "Sun & Sons")
             .envs(settings.iter().copied())
             .stdin(Stdio::null())
@@ -207,19 +208,19 @@ impl DevCluster {
         Self { child, dir: dir.to_owned(), output, readers, port }
     }
 
-    /// Waits for `cluster.json`.
+    /// Waits until `heliograph dev` has written `cluster.json`, and returns the nodes.
     pub(crate) fn wait_until_ready(&mut self) -> Vec<DevNode> {
         let path = self.dir.join("cluster.json");
         eventually(READY_TIMEOUT_SECONDS, || {
             if let Some(status) = self.child.try_wait().unwrap() {
-                panic!("dev ended with {status}: {}", self.output());
+                panic!("`heliograph dev` exited with {status}: {}", self.output());
             }
             if path.exists() { Ok(()) } else { Err(self.output()) }
         });
         self.nodes()
     }
 
-    /// The nodes as `cluster.json` names them now.
+    /// Returns the nodes that `cluster.json` currently lists.
     pub(crate) fn nodes(&self) -> Vec<DevNode> {
         let file = std::fs::read(self.dir.join("cluster.json")).unwrap();
         let cluster: Value = serde_json::from_slice(&file).unwrap();
@@ -234,7 +235,7 @@ impl DevCluster {
         nodes.collect()
     }
 
-    /// All it has printed.
+    /// Returns everything that `heliograph dev` has printed so far.
     pub(crate) fn output(&self) -> String {
         self.output.lock().unwrap().clone()
     }
@@ -246,23 +247,23 @@ impl DevCluster {
         );
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT to `heliograph dev`, like Ctrl-C.
     pub(crate) fn interrupt(&self) {
         signal(self.child.id(), Signal::INT);
     }
 
-    /// Starts the nodes that have ended.
+    /// Sends SIGUSR1 to `heliograph dev`, which restarts the nodes that have exited.
     pub(crate) fn restart_exited_nodes(&self) {
         signal(self.child.id(), Signal::USR1);
     }
 
-    /// `kill -9` of the supervisor alone.
+    /// Sends SIGKILL to the supervisor process only, not to its nodes.
     pub(crate) fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Waits for its end; its exit code.
+    /// Waits for `heliograph dev` to exit and returns its exit code.
     pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         let status =
             eventually(60, || self.child.try_wait().unwrap().ok_or_else(|| self.output.clone()));
@@ -272,7 +273,7 @@ impl DevCluster {
         status.code()
     }
 
-    /// For a start that fails: exit code and output.
+    /// Waits for a startup that is expected to fail. Returns the exit code and the output.
     pub(crate) fn wait_for_failure(mut self) -> (Option<i32>, String) {
         let code = self.wait_for_exit();
         (code, self.output())
@@ -286,13 +287,13 @@ impl Drop for DevCluster {
             for node in 1..=9 {
                 let log = self.dir.join(format!("node-{node}/log"));
                 if let Ok(log) = std::fs::read(log) {
-                    // Its end, where it is a long one.
+                    // Print only the end of a long log.
                     let tail = &log[log.len().saturating_sub(MAX_PRINTED_LOG_BYTES)..];
-                    eprintln!("--- the log of node {node}\n{}", String::from_utf8_lossy(tail));
+                    eprintln!("--- log of node {node}\n{}", String::from_utf8_lossy(tail));
                 }
             }
         }
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -312,16 +313,18 @@ fn spawn_output_reader(
     })
 }
 
-/// A free port.
+/// Returns a loopback port that is free for both TCP and UDP.
 pub(crate) fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// The first of `count` free ports in a row, which nobody else gets: what systems hand out to outgoing
-/// connections begins at 32768, and what `heliograph dev` and chaos take lies between.
+/// Returns the first of `count` consecutive free ports.
+///
+/// The ports start at 10000, below the ranges that `heliograph dev` and the chaos tests use. They
+/// are also below the kernel's ephemeral ports, which start at 32768.
 fn free_ports(count: u16) -> u16 {
     static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
-    // Another run of these tests begins elsewhere.
+    // Derive the range from the process id, so that concurrent test runs rarely collide.
     let base = 10_000 + 240 * u16::try_from(std::process::id() % 8).unwrap();
     eventually(10, || {
         let first = base + NEXT_OFFSET.fetch_add(count, Ordering::Relaxed);
@@ -332,23 +335,26 @@ fn free_ports(count: u16) -> u16 {
     })
 }
 
-/// What a process printed.
+/// Converts process output to a string. Panics if the output is not UTF-8.
 pub(crate) fn utf8(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// Makes the certificates of node 1, a cluster of its own on loopback, in `DIR/tls`.
+/// Creates the certificates for a single-node cluster on loopback in `DIR/tls`.
 pub(crate) fn init_tls(dir: &Path) {
     let tls = dir.join("tls");
     let output = heliograph(&["init-tls", "--dir", tls.to_str().unwrap(), "--node", "1=127.0.0.1"]);
     assert!(output.status.success(), "{output:?}");
 }
 
-/// All devices of tests are new, and come from here; the disk is as full as a developer's.
+/// Configuration that lifts the limits on new devices and client addresses. All test devices are
+/// new and connect from loopback, and a developer's disk may be nearly full.
 pub(crate) const LIMITS_CONFIG: &str = "[limits]\nnew-device-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
-/// Writes that node's configuration, with its data in `DIR/data`: `cluster` are keys of its section, `more`
-/// all sections that say something.
+/// Writes the configuration of a single-node cluster and returns its path.
+///
+/// The node stores its data in `DIR/data`. `cluster` holds extra keys for the `[cluster]` section,
+/// and `sections` holds additional TOML sections.
 pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -> String {
     let tls = dir.join("tls");
     let cluster_toml = std::fs::read_to_string(tls.join("cluster.toml")).unwrap();
@@ -364,7 +370,7 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
     path.to_str().unwrap().to_owned()
 }
 
-/// Configures that node and starts it, logging to `DIR/log`.
+/// Configures and starts a single-node cluster that logs to `DIR/log`.
 pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Child {
     let config = configure_single_node(dir, cluster, sections);
     let log = std::fs::File::create(dir.join("log")).unwrap();
@@ -372,7 +378,7 @@ pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Ch
     command.args(["serve", "--config", &config]).stderr(log).spawn().unwrap()
 }
 
-/// A node's client port.
+/// A blocking HTTP client for one port of a node.
 pub(crate) struct HttpClient {
     address: String,
 }
@@ -382,12 +388,12 @@ impl HttpClient {
         Self { address: url.strip_prefix("http://").unwrap().to_owned() }
     }
 
-    /// Its host and port.
+    /// Returns the node's address as `host:port`.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// Registers a device; its API key.
+    /// Registers a device and returns its API key.
     pub(crate) fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
         let (_, response) =
@@ -398,17 +404,18 @@ impl HttpClient {
         response["api_key"].as_str().unwrap().to_owned()
     }
 
-    /// Status and body; none when nobody answers.
+    /// Sends a GET request. Returns the status and body, or `None` if the node does not respond.
     pub(crate) fn get(&self, path: &str, key: &str) -> Option<(u16, Value)> {
         self.request("GET", path, key, "")
     }
 
-    /// Status and body; none when nobody answers.
+    /// Sends a POST request. Returns the status and body, or `None` if the node does not respond.
     pub(crate) fn post(&self, path: &str, key: &str, body: &str) -> Option<(u16, Value)> {
         self.request("POST", path, key, body)
     }
 
-    /// The body of a file, yet to be read: all of it, or from a byte on.
+    /// Starts a download, optionally from byte `offset`. Returns the stream, positioned at the
+    /// start of the body.
     pub(crate) fn download(&self, path: &str, key: &str, offset: Option<usize>) -> TcpStream {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -425,7 +432,8 @@ impl HttpClient {
         stream
     }
 
-    /// Status and body; none when nobody answers.
+    /// Sends a request. Returns the status and body, or `None` if the node does not respond within
+    /// 15 seconds.
     pub(crate) fn request(
         &self,
         method: &str,

@@ -1,4 +1,4 @@
-//! Three nodes with TLS on loopback, started as operators start them.
+//! Test helper that runs three nodes with TLS on loopback, configured as in production.
 
 use std::{
     fs,
@@ -17,12 +17,12 @@ use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 
 use crate::support::{self, utf8};
 
-/// The name under which clients reach the cluster, as in the documentation.
+/// The host name that clients use to reach the cluster. The documentation uses the same name.
 pub(crate) const HOST: &str = "relay.example.org";
 
 const DAY_SECONDS: f64 = 86_400.0;
 
-/// One of three nodes on loopback. Dropping it kills it.
+/// A node of the TLS test cluster. The process is killed on drop.
 pub(crate) struct TlsNode {
     child: Child,
     tls: PathBuf,
@@ -37,7 +37,7 @@ impl Drop for TlsNode {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.log.display(), self.log());
         }
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -71,31 +71,31 @@ impl TlsNode {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Asks the client port.
+    /// Sends a GET request to the client port and returns the raw response.
     pub(crate) fn get(&self, path: &str) -> Option<String> {
         let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
         send_request(&self.tls, self.http, request.as_bytes())
     }
 
-    /// `kill -9`.
+    /// Kills the node with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// A clean end.
+    /// Stops the node with SIGTERM and asserts that it exits successfully.
     pub(crate) fn stop(&mut self) {
         support::signal(self.child.id(), Signal::TERM);
         assert!(self.child.wait().unwrap().success(), "{}", self.log());
     }
 
-    /// Writes another configuration, for the next start.
+    /// Rewrites the node's configuration file. The change takes effect at the next start.
     pub(crate) fn reconfigure(&self, change: impl Fn(&str) -> String) {
         let config = fs::read_to_string(&self.config).unwrap();
         fs::write(&self.config, change(&config)).unwrap();
     }
 
-    /// Starts it again, after its end.
+    /// Starts the node again after it has exited.
     pub(crate) fn restart(&mut self) {
         self.child = spawn_serve(&self.config, &self.log);
     }
@@ -107,21 +107,21 @@ impl TlsNode {
         });
     }
 
-    /// The sum of a metric's values with this label.
+    /// Returns the sum of all metric samples whose line starts with `series`.
     pub(crate) fn metric(&self, series: &str) -> f64 {
         let response = self.get("/metrics").unwrap();
         let values = response.lines().filter_map(|line| line.strip_prefix(series));
         values.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }
 
-    /// In how many days a certificate ends.
+    /// Returns the number of days until a certificate expires.
     pub(crate) fn days_left(&self, certificate: &str) -> f64 {
         let name = "heliograph_node_certificate_expiry_time_seconds";
         let expiry = self.metric(&format!("{name}{{certificate=\"{certificate}\"}}"));
         (expiry - support::unix_seconds() as f64) / DAY_SECONDS
     }
 
-    /// SIGHUP, until the node says that it has read its certificates again.
+    /// Sends SIGHUP and waits until the node logs that it has reloaded its certificates.
     pub(crate) fn reload(&self) {
         const RELOADED_MESSAGE: &str = "reloaded certificates";
         let before = self.log().matches(RELOADED_MESSAGE).count();
@@ -140,10 +140,11 @@ pub(crate) fn init_tls(dir: &Path, args: &[&str]) {
     assert!(output.status.success(), "{}", utf8(&output.stderr));
 }
 
-/// A connection to a node.
+/// A TLS client connection to a node.
 pub(crate) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
-/// Connects to a port of this machine, believing the authorities in `TLS/client-ca.crt` alone.
+/// Connects to a loopback port with TLS, trusting only the CAs in `client-ca.crt` in the `tls`
+/// directory.
 pub(crate) fn connect(
     tls: &Path,
     port: u16,
@@ -161,17 +162,17 @@ pub(crate) fn connect(
     Some(StreamOwned::new(tls, TcpStream::connect(("127.0.0.1", port)).ok()?))
 }
 
-/// Sends a request there and answers what comes until the connection ends.
+/// Sends a raw request over TLS and returns everything received until the connection closes.
 pub(crate) fn send_request(tls: &Path, port: u16, request: &[u8]) -> Option<String> {
     let mut stream = connect(tls, port, rustls::DEFAULT_VERSIONS)?;
     stream.write_all(request).ok()?;
     let mut response = Vec::new();
-    // What was read counts, however the connection ends.
+    // Keep the bytes that were read, even if the connection closes with an error.
     let _ = stream.read_to_end(&mut response);
     Some(String::from_utf8_lossy(&response).into_owned())
 }
 
-/// Starts three nodes whose certificates are good for so many days.
+/// Starts three nodes whose certificates are valid for `days` days.
 pub(crate) fn start(dir: &Path, days: u16) -> Vec<TlsNode> {
     let mut args = vec!["--days".to_owned(), days.to_string()];
     for id in 1..=3 {

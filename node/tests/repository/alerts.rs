@@ -1,19 +1,21 @@
-//! The rules for Prometheus and the dashboards in the chart: of metrics that there are, with a runbook for each alert,
-//! and firing when they should.
+//! Checks the Helm chart's Prometheus rules and dashboards.
+//!
+//! They may use only documented metrics. Every alert must have a runbook and must fire when
+//! expected.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
-/// The files of a folder of the chart, one after the other.
+/// Returns the concatenated contents of all files in a folder of the chart.
 fn read_chart_files(folder: &str) -> String {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("helm/heliograph");
     let entries = fs::read_dir(chart.join(folder)).unwrap();
     entries.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect()
 }
 
-/// The first word after each `start`.
+/// Returns the first word after each occurrence of `marker`.
 fn words_after<'a>(text: &'a str, marker: &str) -> Vec<&'a str> {
     text.split(marker).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
@@ -30,7 +32,10 @@ fn alerts_and_dashboards_use_only_documented_metrics() {
             let base =
                 ["_sum", "_count", "_bucket"].iter().find_map(|suffix| name.strip_suffix(suffix));
             let row = format!("\n| `{}` | ", base.unwrap_or(name));
-            assert!(METRICS_REFERENCE.contains(&row), "{name} in {folder}");
+            assert!(
+                METRICS_REFERENCE.contains(&row),
+                "{name} is used in {folder} but is not a documented metric"
+            );
         }
     }
 }
@@ -41,13 +46,13 @@ fn every_alert_links_to_its_runbook() {
     let alerts = words_after(&rules, "- alert: ");
     let sections = words_after(RUNBOOKS, "\n## ");
     assert_eq!(BTreeSet::from_iter(&alerts), BTreeSet::from_iter(&sections));
-    assert_eq!(alerts.len(), sections.len(), "one is there twice");
+    assert_eq!(alerts.len(), sections.len(), "an alert or runbook name is duplicated");
     let links = words_after(&rules, "runbook: ");
     let expected = alerts.iter().map(|name| format!("docs/runbooks.md#{}", name.to_lowercase()));
     assert_eq!(links, expected.collect::<Vec<_>>());
 }
 
-/// Adds the tests below `dir`, and the faults of the chaos profiles there.
+/// Adds the names of all tests and chaos profile faults under `dir` to `drills`.
 fn find_drills(dir: &Path, drills: &mut BTreeSet<String>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -75,15 +80,18 @@ fn every_runbook_names_existing_drills() {
     for folder in ["api", "chaos-tests", "cluster", "node"] {
         find_drills(&root.join(folder), &mut drills);
     }
-    assert!(!drills.contains("find_drills"), "a helper is no test");
+    assert!(!drills.contains("find_drills"), "helper functions should not be collected as tests");
     for runbook in RUNBOOKS.split("\n## ").skip(1) {
         let alert = runbook.lines().next().unwrap();
         let line = runbook.lines().find_map(|line| line.strip_prefix("- **Drill:** "));
-        let line = line.unwrap_or_else(|| panic!("{alert} says nothing of its drill"));
+        let line = line.unwrap_or_else(|| panic!("the runbook for {alert} has no Drill line"));
         for name in line.split('`').skip(1).step_by(2) {
-            assert!(drills.contains(name), "{alert}: {name} is no test, and no profile's fault");
+            assert!(
+                drills.contains(name),
+                "{alert}: drill {name} is neither a test nor a fault in a chaos profile"
+            );
         }
-        assert!(line.contains('`'), "{alert} has no drill");
+        assert!(line.contains('`'), "the Drill line for {alert} names no test or fault");
     }
 }
 
@@ -118,6 +126,8 @@ fn alert_rules_pass_promtool_tests() {
         Ok(output) => {
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr))
         }
-        Err(error) => eprintln!("promtool, of Debian's `prometheus`, tries them: {error}"),
+        Err(error) => {
+            eprintln!("skipped: cannot run promtool (Debian package `prometheus`): {error}")
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! What the project may depend on: `deny.toml`, enforced without `cargo deny`.
+//! Enforces the dependency policy in `deny.toml` without requiring `cargo deny`.
 
 use std::process::Command;
 
@@ -28,30 +28,30 @@ fn parse_policy(deny: &str) -> Policy {
     }
 }
 
-/// What is wrong with a package, in words.
+/// Returns a description of how the package violates the policy, or `None` if it is allowed.
 fn violation(policy: &Policy, package: &Value) -> Option<String> {
     let name = package["name"].as_str().unwrap();
     if policy.banned.iter().any(|banned| banned == name) {
         return Some(format!("{name} is banned"));
     }
-    // Crates of the workspace have no source.
+    // Workspace crates have no `source` field.
     if let Some(source) = package["source"].as_str()
         && !policy.registries.iter().any(|r| source == format!("registry+{r}"))
     {
-        return Some(format!("{name} comes from {source}"));
+        return Some(format!("{name} comes from disallowed source {source}"));
     }
     let Some(license) = package["license"].as_str() else {
-        return Some(format!("{name} names no license"));
+        return Some(format!("{name} declares no license"));
     };
     let Ok(expression) = Expression::parse_mode(license, ParseMode::LAX) else {
-        return Some(format!("{name} has the license {license}, which cannot be read"));
+        return Some(format!("cannot parse license {license} of {name}"));
     };
     let allowed =
         expression.evaluate(|required| policy.licenses.iter().any(|l| l.satisfies(required)));
-    (!allowed).then(|| format!("{name} has the license {license}"))
+    (!allowed).then(|| format!("{name} has disallowed license {license}"))
 }
 
-/// All packages that are built on this platform.
+/// Returns the metadata of all packages that are built for the host platform.
 fn packages() -> Vec<Value> {
     let version = Command::new("rustc").arg("-vV").output().unwrap();
     let version = String::from_utf8(version.stdout).unwrap();
@@ -71,7 +71,7 @@ fn packages() -> Vec<Value> {
 fn all_dependencies_are_allowed() {
     let policy = parse_policy(include_str!("../../../deny.toml"));
     let packages = packages();
-    assert!(packages.len() > 100, "cargo metadata answered {} packages", packages.len());
+    assert!(packages.len() > 100, "cargo metadata returned only {} packages", packages.len());
     let violations: Vec<String> =
         packages.iter().filter_map(|package| violation(&policy, package)).collect();
     assert_eq!(violations, Vec::<String>::new());
@@ -89,15 +89,19 @@ fn policy_rejects_bad_license_source_and_banned_crate() {
     assert_eq!(check("a", index, Some("MIT/Apache-2.0")), None);
     assert_eq!(
         check("a", index, Some("MIT AND GPL-3.0")).unwrap(),
-        "a has the license MIT AND GPL-3.0"
+        "a has disallowed license MIT AND GPL-3.0"
     );
-    assert_eq!(check("a", index, None).unwrap(), "a names no license");
+    assert_eq!(check("a", index, None).unwrap(), "a declares no license");
     assert_eq!(check("openssl", index, Some("MIT")).unwrap(), "openssl is banned");
     let git = "git+https://example.org/a";
-    assert_eq!(check("a", git, Some("MIT")).unwrap(), format!("a comes from {git}"));
+    assert_eq!(
+        check("a", git, Some("MIT")).unwrap(),
+        format!("a comes from disallowed source {git}")
+    );
 }
 
-/// Of the crates of those names on the registry one takes 26 MiB of every node, one nine seconds of every build.
+/// The crates.io version of `base2histogram` uses 26 MiB of memory on every node, and that of
+/// `rmqtt-utils` adds 9 seconds to every build.
 #[test]
 fn patched_crates_replace_registry_versions() {
     let packages = packages();

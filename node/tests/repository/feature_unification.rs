@@ -1,8 +1,9 @@
-//! `cargo run`, `cargo test` and `cargo test -p CRATE` use the same libraries, so that each is built once.
+//! Checks that `cargo run`, `cargo test` and `cargo test -p CRATE` enable the same dependency
+//! features, so that each dependency is built once.
 
 use std::{collections::BTreeSet, process::Command};
 
-/// The libraries that a command with these arguments builds, each with its features.
+/// Returns the dependencies that Cargo builds with these arguments, each with its features.
 fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--locked", "--prefix", "none"])
@@ -13,14 +14,14 @@ fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
-    // Crates of the workspace stand with their folder, and are built for themselves anyway.
+    // Skip workspace crates, because only third-party dependencies need unified features.
     let lines = text.lines().filter(|line| !line.starts_with("heliograph-"));
     lines.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]
 fn dependencies_have_same_features_in_every_build() {
-    // With what build scripts and macros use, and without.
+    // Resolve twice: with and without the dependencies of build scripts and procedural macros.
     let resolve = |args: &[&str], edges: &str| {
         [format!("{edges},build"), format!("{edges},no-proc-macro")]
             .map(|edges| resolved_dependencies(&[args, &["--edges", &edges]].concat()))
@@ -29,14 +30,16 @@ fn dependencies_have_same_features_in_every_build() {
     assert!(all.len() > linked.len() && linked.len() > 100, "{all:?}");
     let assert_unified = |label: &str, args: &[&str], edges: &str| {
         let [used, own_linked] = resolve(args, edges);
-        // What is linked into no program is built in another way for build scripts and macros.
+        // A dependency that only build scripts and macros use is compiled with different options
+        // than a linked one.
         let is_rebuilt = |library: &&String| {
             !all.contains(*library) || linked.contains(*library) && !own_linked.contains(*library)
         };
         let rebuilt: Vec<_> = used.iter().filter(is_rebuilt).collect();
         assert!(
             rebuilt.is_empty(),
-            "{label} builds these anew; name them and their features in .cargo/features: {rebuilt:#?}"
+            "{label} rebuilds these dependencies; add them and their features to \
+             .cargo/features: {rebuilt:#?}"
         );
     };
     assert_unified("cargo run", &[], "normal");

@@ -1,5 +1,7 @@
-//! The Helm chart by `helm` itself: Kubernetes takes what it makes of its values, and values that would not work are
-//! refused with what to do. Needs what `.ci/run` installs, or the same elsewhere.
+//! Tests the Helm chart with the `helm` CLI.
+//!
+//! Rendered manifests must be valid for Kubernetes, and invalid values must fail with a helpful
+//! error. The tests need the tools that `.ci/run` installs.
 
 use std::{
     env, fs,
@@ -16,12 +18,14 @@ use crate::helm_values::{renamed_values, value_path};
 
 const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
-/// The oldest Kubernetes that the chart is for, and the newest that the check knows.
+/// The oldest Kubernetes version that the chart supports, and the newest that the validator
+/// supports.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
-/// What is not Kubernetes' own, and has no schema there.
+/// API groups of custom resources, for which the validator has no schema.
 const CRD_API_GROUPS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
 
-/// Runs a program with the packages; none where it is not there.
+/// Runs a program with the test's Python packages available. Returns `None` if the program cannot
+/// be started.
 fn run(program: &str, args: &[&str]) -> Option<Output> {
     let prepend_path = |variable: &str, first: PathBuf| {
         let existing = env::var_os(variable).unwrap_or_default();
@@ -32,24 +36,25 @@ fn run(program: &str, args: &[&str]) -> Option<Output> {
         .env("PATH", prepend_path("PATH", Path::new(PYTHON_PACKAGES_DIR).join("bin")))
         .env("PYTHONPATH", prepend_path("PYTHONPATH", PYTHON_PACKAGES_DIR.into()))
         .output();
-    result.inspect_err(|error| eprintln!("skipped: there is no {program}: {error}")).ok()
+    result.inspect_err(|error| eprintln!("skipped: cannot run {program}: {error}")).ok()
 }
 
 fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
 }
 
-/// What the chart makes of these values, beside an id; none without `helm`.
+/// Renders the chart with `values` and a cluster id. Returns the manifests or Helm's error, or
+/// `None` if `helm` is not installed.
 fn render_chart(values: &Value) -> Option<Result<String, String>> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
-    // JSON is YAML.
+    // Helm accepts JSON as a values file, because JSON is valid YAML.
     fs::write(&file, values.to_string()).unwrap();
     let id = format!("clusterId={}", "ab".repeat(16));
     let values = ["--set", &id, "--values", file.to_str().unwrap()];
     let output = run("helm", &[&["template", "heliograph", CHART_DIR], &values[..]].concat())?;
     if output.status.success() {
-        // It also looks at what is said after an installation.
+        // Unlike `helm template`, `helm lint` also checks the post-install notes.
         let lint = run("helm", &[&["lint", "--strict", CHART_DIR], &values[..]].concat())?;
         assert!(lint.status.success(), "{}", combined_output(&lint));
         return Some(Ok(String::from_utf8(output.stdout).unwrap()));
@@ -57,7 +62,7 @@ fn render_chart(values: &Value) -> Option<Result<String, String>> {
     Some(Err(combined_output(&output)))
 }
 
-/// All that can be on at once.
+/// Returns chart values that enable all features that can be combined.
 fn all_features_values() -> Value {
     json!({
         "client": { "publicUrl": "https://relay.example.org", "trustedProxies": ["10.0.0.0/8"] },
@@ -97,18 +102,20 @@ fn all_features_values() -> Value {
     })
 }
 
-/// These values, and a certificate for clients from elsewhere.
+/// Returns `values` with `key` set to another source of the client certificate, and with
+/// conflicting features disabled.
 fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
     values[key] = value;
     values["admin"]["service"] = json!({ "enabled": false });
     values["backup"] = json!({});
     values["gateway"]["kind"] = json!("TLSRoute");
-    // Long, and the same whatever the certificate is.
+    // Skip the dashboards, which are large and do not depend on the certificate.
     values["dashboards"] = json!({ "enabled": false });
     values
 }
 
-/// Each pod and each container is as Kubernetes' standard "restricted" wants it, and volumes outlive their pods.
+/// Asserts that all pods and containers meet the "restricted" Pod Security Standard, and that
+/// volumes outlive their pods.
 fn assert_restricted_and_retained(rendered: &str) {
     let count =
         |prefix: &str| rendered.lines().filter(|line| line.trim().starts_with(prefix)).count();
@@ -150,7 +157,7 @@ fn rendered_manifests_pass_kubernetes_validation() {
     }
     let package = run("python3", &["-c", "import kubernetes_validate"]);
     if package.is_none_or(|output| !output.status.success()) {
-        eprintln!("skipped: there is no kubernetes-validate");
+        eprintln!("skipped: kubernetes-validate is not installed");
         return;
     }
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
@@ -245,7 +252,7 @@ fn chart_rejects_restore_on_upgrade() {
     );
 }
 
-/// As much of Kubernetes as tells that five nodes run; answers its address.
+/// Starts a fake Kubernetes API server that reports a StatefulSet with 5 replicas. Returns its URL.
 fn start_fake_api_server() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -291,7 +298,8 @@ fn chart_rejects_scale_down_without_removed_nodes() {
     }
 }
 
-/// `helm test` runs in an image that has no shell: each container is one command of ours.
+/// The image has no shell, so each container, including those of `helm test`, must run one valid
+/// `heliograph` command.
 #[test]
 fn chart_container_commands_are_accepted_by_cli() {
     let Some(rendered) = render_chart(&all_features_values()) else { return };
@@ -299,7 +307,11 @@ fn chart_container_commands_are_accepted_by_cli() {
     let commands = rendered.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
-    assert_eq!(commands.len(), 6, "a restore, a backup, one a node, and one that receives");
+    assert_eq!(
+        commands.len(),
+        6,
+        "expected one restore, one backup, one send per node, and one receive"
+    );
     let dir = tempfile::tempdir().unwrap();
     for command in commands {
         let localize =
@@ -308,7 +320,8 @@ fn chart_container_commands_are_accepted_by_cli() {
             .args(command.iter().map(localize))
             .output()
             .unwrap();
-        // It gets as far as what the pod has.
+        // The arguments must parse. Each command then fails only because the pod's files or
+        // services are missing.
         let expected_error = match &*command[0] {
             "backup" => "--url",
             "restore" => "/etc/heliograph/heliograph.toml",
@@ -331,7 +344,8 @@ fn readiness_probe_excludes_certificate_with_acme() {
     }
 }
 
-/// A default in the nodes' configuration would be reported as drift after `cluster set`.
+/// The chart must not write default values to the node configuration, because they would be
+/// reported as drift after `cluster set`.
 #[test]
 fn chart_writes_cluster_settings_only_when_set() {
     let set = json!({

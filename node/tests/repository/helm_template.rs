@@ -1,22 +1,24 @@
-//! As much of Helm's templates as the chart's configuration uses.
+//! A minimal Helm template renderer that supports only the syntax in the chart's ConfigMap.
 
 use serde_json::{Value, json};
 
-/// What stands between two signs `{{`: an action, and the text behind it.
+/// A template split at each `{{`. Each segment holds an action and the literal text that follows
+/// it.
 type Segments<'a> = &'a [(&'a str, &'a str)];
 
-/// The template with these values.
+/// Renders `template` with the given chart values.
 pub(crate) fn render(template: &str, values: &Value) -> String {
     let (text, rest) = template.split_once("{{").unwrap();
     let segments: Vec<_> =
         rest.split("{{").map(|segment| segment.split_once("}}").unwrap()).collect();
     let mut out = text.to_owned();
     let rest = render_block(&segments, &json!({ "Values": values }), &mut out);
-    assert!(rest.is_empty(), "an end too many: {rest:?}");
+    assert!(rest.is_empty(), "template has an unmatched `end`: {rest:?}");
     out
 }
 
-/// Renders up to the block's end, and answers the pieces from there.
+/// Renders segments up to the block's `end`, and returns the remaining segments, starting with that
+/// `end`.
 fn render_block<'a>(mut segments: Segments<'a>, dot: &Value, out: &mut String) -> Segments<'a> {
     while let [(action, text), rest @ ..] = segments {
         if action.starts_with('-') {
@@ -40,7 +42,7 @@ fn render_block<'a>(mut segments: Segments<'a>, dot: &Value, out: &mut String) -
             render_block(rest, dot, out);
         }
         let [(_, text), rest @ ..] = render_block(rest, &Value::Null, &mut String::new()) else {
-            panic!("no end: {action}")
+            panic!("template block has no `end`: {action}")
         };
         out.push_str(text);
         segments = rest;
@@ -48,7 +50,8 @@ fn render_block<'a>(mut segments: Segments<'a>, dot: &Value, out: &mut String) -
     segments
 }
 
-/// What `range` goes through. Of a map these are tables with the two variables.
+/// Returns the items that a `range` action iterates over. For a map, each item is an object with
+/// `$key` and `$value`.
 fn range_items(operand: &str, dot: &Value) -> Vec<Value> {
     let path = operand.strip_prefix("$key, $value := ").unwrap_or(operand);
     match evaluate(path, dot) {
@@ -71,7 +74,7 @@ fn render_expression(expression: &str, dot: &Value) -> String {
     match expression.split_once(' ') {
         None => text(evaluate(expression, dot)),
         Some(("int" | "toJson", path)) => evaluate(path, dot).to_string(),
-        Some(_) => panic!("the test does not know this: {expression}"),
+        Some(_) => panic!("unsupported template expression: {expression}"),
     }
 }
 
@@ -89,8 +92,12 @@ fn evaluate(path: &str, dot: &Value) -> Value {
         return dot.clone();
     }
     let found = dot.pointer(&format!("/{}", path.trim_start_matches('.').replace('.', "/")));
-    // Helm finds no values within `with` and `range`, nor such as there are none of.
-    assert!(found.is_some() || dot.is_null() || !path.starts_with(".Values"), "no {path}");
+    // In Helm, `.Values` is not in scope inside `with` and `range`. Fail on such paths, and on
+    // values that do not exist.
+    assert!(
+        found.is_some() || dot.is_null() || !path.starts_with(".Values"),
+        "template value {path} is not defined in this scope"
+    );
     found.cloned().unwrap_or_default()
 }
 

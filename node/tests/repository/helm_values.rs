@@ -1,5 +1,5 @@
-//! The Helm chart against the binary: values against their schema, and a node reads the configuration that comes of
-//! them.
+//! Checks that the chart's values match their schema, and that a node accepts the configuration
+//! rendered from them.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
@@ -16,7 +16,7 @@ const DEPRECATED_TEMPLATE: &str =
 const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
 const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
 
-/// The chart's values: YAML that is indented by two, each value on its line.
+/// Parses the chart's `values.yaml`. Supports only two-space indentation and one value per line.
 fn values() -> Value {
     let mut values = json!({});
     let mut path = Vec::new();
@@ -34,7 +34,7 @@ fn values() -> Value {
     values
 }
 
-/// `parent.child` for all there is in these values, or in their schema.
+/// Returns the dotted path of every key in the chart's values or in their schema.
 fn keys(value: &Value, is_schema: bool) -> BTreeSet<String> {
     let children = if is_schema { &value["properties"] } else { value };
     let children = children.as_object().into_iter().flatten();
@@ -49,9 +49,9 @@ fn keys(value: &Value, is_schema: bool) -> BTreeSet<String> {
 #[test]
 fn values_and_schema_have_same_keys() {
     let mut schema = keys(&serde_json::from_str(SCHEMA).unwrap(), true);
-    // Helm's own.
+    // Helm itself defines the `global` key.
     assert!(schema.remove("global"));
-    // Free in the schema: what Kubernetes takes there.
+    // The schema does not list the keys under `resources`, because Kubernetes defines them.
     let mut values = keys(&values(), false);
     values.retain(|key| !key.starts_with("resources."));
     for renamed in renamed_values() {
@@ -88,7 +88,7 @@ fn heliograph(dir: &Path, args: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// All that the chart mounts, for one node.
+/// Creates a directory with all files that the chart mounts into one node's pod.
 fn create_mounts() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     heliograph(dir.path(), &["init-tls", "--dir", "tls", "--node", "1=127.0.0.1"]);
@@ -114,9 +114,9 @@ fn create_mounts() -> TempDir {
     dir
 }
 
-/// Has a node check the configuration that the chart makes of these values.
+/// Renders the node configuration from `values` and asserts that `serve --check` accepts it.
 fn assert_config_valid(dir: &TempDir, values: &Value) {
-    // Whom it forms a cluster with `init-tls` said already.
+    // Take the `[cluster]` section from the file that `init-tls` wrote.
     let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
     let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
     let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
@@ -185,7 +185,8 @@ fn chart_app_version_matches_binary() {
     assert!(CHART_YAML.contains(&expected), "{CHART_YAML}");
 }
 
-/// What an operator may want to say differs from one to the next: the chart has a value for each such key.
+/// The keys in these configuration sections differ between deployments, so the chart must have a
+/// value for each of them.
 #[test]
 fn chart_exposes_all_operator_and_frontend_config_keys() {
     for section in ["operator", "push", "calls", "mesh", "mesh.billing", "mosaic"] {

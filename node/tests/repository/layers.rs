@@ -1,5 +1,7 @@
-//! The layers of the workspace: `transport`, `storage` <- `cluster`; `contracts` <- `cluster`, `api/*`;
-//! `websocket` <- `server` <- the doors; `node` joins them.
+//! Checks the dependency layers of the workspace.
+//!
+//! `cluster` builds on `transport` and `storage`, and implements `cluster-api`. The frontends build
+//! on `cluster-api` and `server`, which builds on `websocket`. `node` combines all of them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,23 +12,25 @@ use std::{
 
 use serde_json::Value;
 
-/// What a door uses. The client is for its tests.
+/// The workspace crates that a frontend may depend on. The client crate is for the frontend's
+/// tests.
 const FRONTEND_DEPENDENCIES: &[&str] =
     &["heliograph-client", "heliograph-cluster-api", "heliograph-server", "heliograph-websocket"];
 
-/// Which crates of the workspace each may use. `chaos-tests` drives the built binary and the typed
-/// client; it uses `cluster` for simulation.
+/// The workspace crates that each crate may depend on. `chaos-tests` drives the binary through the
+/// typed client, and uses `cluster` for simulation.
 pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    // Stand in for dependencies of openraft and rmqtt-codec; nobody here uses them.
+    // These crates patch dependencies of openraft and rmqtt-codec. No workspace crate uses them
+    // directly.
     ("base2histogram", &[]),
     ("rmqtt-utils", &[]),
-    // Features of libraries, no code: all use it.
+    // This crate has no code. Every crate depends on it to unify dependency features.
     ("heliograph-features", &[]),
     ("heliograph-transport", &[]),
     ("heliograph-storage", &[]),
-    // What doors see of the cluster.
+    // This crate is the interface between the frontends and the cluster.
     ("heliograph-cluster-api", &[]),
-    // Any crate may use it, but only as a dev-dependency.
+    // Any crate may use the test kit, but only as a dev-dependency.
     ("heliograph-testkit", &["heliograph-cluster-api"]),
     (
         "heliograph-cluster-state",
@@ -52,11 +56,11 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "heliograph-mesh",
         &[
-            // In its tests.
+            // Only tests use the bridge.
             "heliograph-bridge",
             "heliograph-client",
             "heliograph-cluster-api",
-            // In its tests.
+            // Only tests use the radio simulator.
             "heliograph-mesh-sim",
             "heliograph-mesh-wire",
             "heliograph-egress",
@@ -65,15 +69,16 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-websocket",
         ],
     ),
-    // A program of its own, with nothing of a node's in it. The radio is for its tests.
+    // The bridge is a separate program that contains no node code. Only its tests use the radio
+    // simulator.
     ("heliograph-bridge", &["heliograph-mesh-sim", "heliograph-mesh-wire"]),
-    // Stands in for radios; knows no side but theirs.
+    // The radio simulator must not depend on server code.
     ("heliograph-mesh-sim", &["heliograph-mesh-wire"]),
-    // What radio nodes speak: bytes alone.
+    // This crate only encodes and decodes the Meshtastic wire format.
     ("heliograph-mesh-wire", &[]),
-    // Calls others; knows nothing of what for.
+    // The outbound HTTP client is independent of any frontend.
     ("heliograph-egress", &[]),
-    // Wakes phones; knows nothing of what for.
+    // The push notification sender is independent of any frontend.
     ("heliograph-push", &["heliograph-cluster-api", "heliograph-egress"]),
     (
         "heliograph-mosa",
@@ -89,7 +94,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "heliograph-mosaic",
         &[
             "heliograph-cluster-api",
-            // In its tests.
+            // Only tests use the Mosaic client.
             "heliograph-mosaic-client",
             "heliograph-mosaic-wire",
             "heliograph-server",
@@ -97,7 +102,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("heliograph-mosaic-client", &["heliograph-mosaic-wire"]),
-    // What clients and servers say: bytes alone.
+    // This crate only encodes and decodes the Mosaic wire format.
     ("heliograph-mosaic-wire", &[]),
     ("heliograph-web", FRONTEND_DEPENDENCIES),
     (
@@ -130,7 +135,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster",
             "heliograph-cluster-api",
             "heliograph-mosaic-wire",
-            // In its tests: radios, and a door on simulated nodes.
+            // Only tests use these crates, to simulate radios and to run a frontend on simulated
+            // nodes.
             "heliograph-mesh-sim",
             "heliograph-mosaic",
             "heliograph-mosaic-client",
@@ -140,22 +146,24 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Libraries that belong to one layer: their types show nowhere else.
+/// Third-party libraries that only the listed crates may use, so that their types stay in one
+/// layer.
 const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("sled", &["heliograph-storage"]),
-    // The protocol of the last is QUIC.
+    // The Mosaic client needs quinn, because the Mosaic protocol runs over QUIC.
     ("quinn", &["heliograph-transport", "heliograph-server", "heliograph-mosaic-client"]),
     ("openraft", &["heliograph-cluster"]),
     ("ractor", &["heliograph-cluster"]),
     ("clap", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
     ("figment", &["heliograph-node"]),
-    // Other libraries use it, so its features are named there.
+    // `heliograph-features` lists anyhow only to unify its features, because other dependencies use
+    // it.
     ("anyhow", &["heliograph-node", "heliograph-chaos-tests", "heliograph-features"]),
     ("tracing-subscriber", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
 ];
 
-/// Package name to the names of what it depends on: crates of the workspace also where tests alone
-/// use them, libraries only where the product does.
+/// A map from each package to its dependencies. Dev-dependencies are included only if they are
+/// workspace crates other than the test kit.
 type DependencyGraph = BTreeMap<String, BTreeSet<String>>;
 
 fn dependency_graph(metadata: &Value) -> DependencyGraph {
@@ -173,13 +181,13 @@ fn dependency_graph(metadata: &Value) -> DependencyGraph {
     packages.map(|package| (package["name"].as_str().unwrap().to_owned(), names(package))).collect()
 }
 
-/// What in `graph` is not allowed, in words.
+/// Returns a description of each layering violation in `graph`.
 fn violations(graph: &DependencyGraph) -> Vec<String> {
     let mut found = Vec::new();
     for (package, dependencies) in graph {
         let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| name == package)
         else {
-            found.push(format!("{package} is in no layer"));
+            found.push(format!("{package} is missing from ALLOWED_DEPENDENCIES"));
             continue;
         };
         for dependency in dependencies {
@@ -198,7 +206,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
     found
 }
 
-/// What cargo says of the workspace.
+/// Returns the output of `cargo metadata` for the workspace.
 pub(crate) fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
@@ -227,15 +235,20 @@ fn cargo_run_starts_heliograph() {
 #[test]
 fn crates_depend_only_on_lower_layers() {
     let graph = dependency_graph(&metadata());
-    assert_eq!(graph.len(), ALLOWED_DEPENDENCIES.len(), "a crate of the list is gone");
+    assert_eq!(
+        graph.len(),
+        ALLOWED_DEPENDENCIES.len(),
+        "ALLOWED_DEPENDENCIES should list exactly the workspace's crates"
+    );
     assert_eq!(violations(&graph), Vec::<String>::new());
 }
 
-/// A door is added in one place: whatever else has to know of one is a list that somebody forgets.
+/// Frontends must be registered in a single file, because a second list would easily become
+/// outdated.
 #[test]
 fn frontend_crates_are_referenced_in_one_file() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    // Whatever is opened by the server, and opens none itself.
+    // A frontend is any crate other than the node that depends on the server crate.
     let is_frontend = |(name, uses): &&(&str, &[&str])| {
         uses.contains(&"heliograph-server") && *name != "heliograph-node"
     };
@@ -259,7 +272,7 @@ fn frontend_crates_are_referenced_in_one_file() {
     assert_eq!(mentioning_files, BTreeSet::from(["node/src/frontends.rs".into()]));
 }
 
-/// The Rust files below a folder.
+/// Returns all Rust files under `dir`.
 fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let expand = |path: PathBuf| if path.is_dir() { rust_files(&path) } else { vec![path] };
@@ -285,5 +298,8 @@ fn layer_check_reports_forbidden_dependencies() {
         violations(&crates(&[(cluster, &["sled"])])),
         ["heliograph-cluster must not use the library sled"]
     );
-    assert_eq!(violations(&crates(&[("extra", &[])])), ["extra is in no layer"]);
+    assert_eq!(
+        violations(&crates(&[("extra", &[])])),
+        ["extra is missing from ALLOWED_DEPENDENCIES"]
+    );
 }

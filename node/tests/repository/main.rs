@@ -1,6 +1,6 @@
-//! What holds for the whole repository: its layers, dependencies, chart and lists.
+//! Repository-wide checks of crate layers, dependencies, the Helm chart and the documentation.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers report failure by panicking")]
 
 mod alerts;
 mod dependencies;

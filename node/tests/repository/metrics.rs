@@ -1,8 +1,10 @@
-//! Every metric of the workspace against `docs/reference/metrics.md` and the rule for names.
+//! Checks that every metric in the workspace is listed in `docs/reference/metrics.md` and follows
+//! the naming rule.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-/// Folders, each with its crate's name at the end.
+/// The crate folders to search for metrics. The last path segment is the crate's name in its metric
+/// prefix.
 const CRATES: [&str; 12] = [
     "api/admin",
     "api/mesh",
@@ -19,7 +21,7 @@ const CRATES: [&str; 12] = [
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 
-/// Every string literal in `source` that is a metric's name.
+/// Returns every string literal in `source` that is a metric name.
 fn metric_names(source: &str) -> Vec<String> {
     let parts: Vec<&str> = source.split('"').collect();
     let is_name = |part: &&&str| {
@@ -58,7 +60,10 @@ fn metrics_reference_matches_source_code() {
     let documented: BTreeSet<String> = rows.map(str::to_owned).collect();
     let missing: Vec<_> = exported.difference(&documented).collect();
     let stale: Vec<_> = documented.difference(&exported).collect();
-    assert!(missing.is_empty() && stale.is_empty(), "missing: {missing:#?}\ngone: {stale:#?}");
+    assert!(
+        missing.is_empty() && stale.is_empty(),
+        "undocumented metrics: {missing:#?}\ndocumented but not in the source: {stale:#?}"
+    );
 }
 
 #[test]
@@ -66,7 +71,10 @@ fn metrics_are_named_after_their_crate() {
     for folder in CRATES {
         let name = folder.rsplit('/').next().unwrap();
         for metric in crate_metrics(folder) {
-            assert!(metric.starts_with(&format!("heliograph_{name}_")), "{metric} is in {name}");
+            assert!(
+                metric.starts_with(&format!("heliograph_{name}_")),
+                "{metric} should start with heliograph_{name}_"
+            );
         }
     }
 }

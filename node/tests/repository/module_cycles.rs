@@ -110,7 +110,7 @@ fn load(modules: &mut Modules, src: &Path, path: Segments, items: &[Item]) {
 ///
 /// A path into another crate resolves to `from`, or to the module that re-exports the item.
 fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Segments {
-    /// Ends the search at imports that refer to themselves, such as `use bytes::bytes`.
+    /// Recursion limit for imports that refer to themselves, such as `use bytes::bytes`.
     const MAX_DEPTH: usize = 8;
     let mut current = from.clone();
     for (index, segment) in path.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! `heliograph cluster` against real nodes.
+//! Tests the `heliograph cluster` commands against real nodes.
 
 use std::{
     fs,
@@ -47,7 +47,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     let human_output = utf8(&run_cluster(dir.path(), &["status"]).stdout);
     assert!(human_output.contains(&format!("healthy, 3 nodes, {GROUPS} groups")), "{human_output}");
 
-    // Nothing waits for a person, and there is nothing to decide about.
+    // A new cluster has no dead letters to list, retry or drop.
     let dead_letters =
         json(&run_cluster(dir.path(), &["dead-letters", "list", "--output", "json"]));
     assert_eq!(
@@ -64,7 +64,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert_eq!(dropped.status.code(), Some(8));
     assert!(utf8(&dropped.stderr).contains("dead letter 0-17 does not exist"));
 
-    // A wrong token, by the command and by hand.
+    // A wrong or missing admin token is rejected, both through the CLI and over plain HTTP.
     let manifest: Value =
         serde_json::from_slice(&fs::read(dir.path().join("cluster.json")).unwrap()).unwrap();
     let url = manifest["nodes"][0]["admin_url"].as_str().unwrap();
@@ -82,7 +82,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert_eq!(admin_client.get("/admin/v1/nothing", token.trim()).unwrap().0, 404);
     assert_eq!(admin_client.post("/admin/v1/status", token.trim(), "").unwrap().0, 405);
 
-    // A dead node: the others say so, and the command finds one that answers.
+    // After a node is killed, the command falls back to another node, which reports the failure.
     support::kill(nodes[0].pid);
     support::eventually(60, || {
         let status = json(&run_cluster(dir.path(), &["status", "--output", "json"]));
@@ -99,18 +99,18 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 }
 
-/// What status tells of a node; null for one that is not there.
+/// Returns a node's entry in `cluster status`, or JSON null if the node is not listed.
 fn node_status(dir: &Path, id: u64) -> Value {
     let status = json(&run_cluster(dir, &["status", "--output", "json"]));
     let nodes = status["nodes"].as_array().unwrap();
     nodes.iter().find(|node| node["id"] == id).cloned().unwrap_or(Value::Null)
 }
 
-/// Node 3 of three is to leave, and stays.
+/// Asserts that node 3 cannot be removed from a cluster of three nodes.
 fn assert_removal_blocked(dir: &Path) {
     let run = |args: &[&str]| run_cluster(dir, args);
-    // Who waits for what cannot be is interrupted without harm: with three nodes for three
-    // replicas nothing can move away.
+    // With three nodes and three replicas, no replica can move, so `--wait` never finishes.
+    // Interrupting the command must be harmless.
     let waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
     support::eventually(60, || match node_status(dir, 3)["state"].as_str() {
         Some("leaving") => Ok(()),
@@ -118,7 +118,8 @@ fn assert_removal_blocked(dir: &Path) {
     });
     let reason = "node 3 cannot leave: too few other nodes can take its replicas; add a node";
     assert!(utf8(&run(&["status"]).stdout).contains(reason));
-    // The drain of an upgrade calls no removal off, and gives a move the time that it would take.
+    // Draining the node for an upgrade must not cancel the removal. These commands also leave
+    // enough time for a replica to move, if that were possible.
     assert!(run(&["drain", "3", "--wait"]).status.success());
     assert!(run(&["rebalance", "--wait"]).status.success());
     let status = node_status(dir, 3);
@@ -126,7 +127,8 @@ fn assert_removal_blocked(dir: &Path) {
     let (code, stderr) = support::interrupt(waiter);
     assert_eq!(code, Some(130), "{stderr}");
     assert!(stderr.contains("stopped waiting, but the operation continues"), "{stderr}");
-    // Who waits is told why, and hears of it when somebody calls it off.
+    // A waiting command prints why the removal is blocked, and reports when the removal is
+    // canceled.
     let mut waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
     let mut lines = BufReader::new(waiter.stderr.take().unwrap()).lines().map(Result::unwrap);
     let (tx, rx) = std::sync::mpsc::channel();
@@ -150,7 +152,7 @@ fn join_drain_and_remove_change_node_state() {
         utf8(&output.stderr)
     };
 
-    // A node is named, named again with another token, and struck off before it came.
+    // Invite a node, invite it again to get a new token, and remove it before it joins.
     let join = ["join", "4", "--address", "127.0.0.1:7409", "--zone", "b", "--output", "json"];
     let (first, second) = (json(&run(&join)), json(&run(&join)));
     assert!(first["token"].as_str().unwrap().starts_with("hgj1_"));
@@ -163,7 +165,7 @@ fn join_drain_and_remove_change_node_state() {
     assert!(removed.status.success(), "{}", utf8(&removed.stderr));
     assert_eq!(node_status(dir.path(), 4), Value::Null);
 
-    // What makes no sense is refused with the reason.
+    // Invalid requests are rejected with a reason.
     assert!(run_rejected(&["drain", "9"]).contains("the cluster has no node 9"));
     assert!(
         run_rejected(&["join", "2", "--address", "a:1"]).contains("this node has joined already")
@@ -175,7 +177,7 @@ fn join_drain_and_remove_change_node_state() {
             .contains("node 1 already uses this address")
     );
 
-    // A drained node leads nothing and takes its part again.
+    // A drained node leads no groups, and serves again after `undrain`.
     let drained = run(&["drain", "2", "--wait", "--until-undrain"]);
     assert!(drained.status.success(), "{}", utf8(&drained.stderr));
     let printed = utf8(&drained.stdout);
@@ -191,7 +193,7 @@ fn join_drain_and_remove_change_node_state() {
 
     assert_removal_blocked(dir.path());
 
-    // Each change left a line in a log, no token did.
+    // Admin commands are logged, but join tokens are not.
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     let log = |id: u8| fs::read_to_string(dir.path().join(format!("node-{id}/log"))).unwrap();
@@ -215,7 +217,7 @@ fn documented_upgrade_needs_only_drain_and_restart() {
     assert!(printed.contains("done: node 2 leads no groups and can be stopped"), "{printed}");
     let status = node_status(dir.path(), 2);
     assert_eq!((&status["state"], &status["leads"]), (&"restarting".into(), &0.into()));
-    // Whoever goes on asking there gets what waits.
+    // A draining node still returns pending messages to clients that keep polling it.
     let client = support::HttpClient::new(&nodes[1].url);
     let (alice, bob) = (client.register("alice"), client.register("bob"));
     let message = r#"{"recipient_id": "bob", "message_id": "m", "content": "aGk="}"#;
@@ -280,11 +282,15 @@ fn sole_survivor_serves_after_quorum_recovery() {
         support::heliograph(&[&args[..], extra_args].concat())
     };
     let running = recover(&["--yes-lose-data"]);
-    assert_eq!(running.status.code(), Some(4), "a running node keeps its directory");
+    assert_eq!(
+        running.status.code(),
+        Some(4),
+        "recovery should fail while the node holds its data directory lock"
+    );
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 
-    // Two of three never come back.
+    // Simulate the permanent loss of two of the three nodes.
     for lost in &nodes[..2] {
         fs::remove_dir_all(&lost.data_dir).unwrap();
     }
@@ -306,7 +312,7 @@ fn sole_survivor_serves_after_quorum_recovery() {
     let plan = json(&recovered);
     assert_eq!((&plan["survivors"], &plan["removed"]), (&[3].into(), &[1, 2].into()));
 
-    // Repeating it finds nothing lost any more.
+    // A second recovery fails, because every group has a quorum again.
     let again = recover(&["--yes-lose-data"]);
     assert_eq!(again.status.code(), Some(6), "{}", utf8(&again.stdout));
     assert!(utf8(&again.stderr).contains("every group still has a quorum"));

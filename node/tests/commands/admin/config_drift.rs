@@ -1,10 +1,11 @@
-//! A configured value that is not in force shows in status, the log, `doctor` and a metric.
+//! Checks that a configured value that is not in effect is reported by `cluster status`, the log,
+//! `doctor` and a metric.
 
 use std::fs;
 
 use crate::support::{self, DevCluster, HttpClient, TestProcess, eventually, heliograph, utf8};
 
-/// Far longer than any step takes, even on a busy machine.
+/// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT_SECONDS: u64 = 120;
 
 fn wait_for(poll: impl Fn() -> String, is_expected: impl Fn(&str) -> bool) {
@@ -14,7 +15,7 @@ fn wait_for(poll: impl Fn() -> String, is_expected: impl Fn(&str) -> bool) {
     });
 }
 
-/// The changes of a `helm upgrade` from one node to three with closed registration.
+/// Simulates a `helm upgrade` that scales from one node to three and closes registration.
 #[test]
 fn config_drift_is_reported_until_resolved() {
     let dir = tempfile::tempdir().unwrap();
@@ -60,7 +61,7 @@ fn config_drift_is_reported_until_resolved() {
             "`heliograph cluster join 3 --address 127.0.0.3:9`",
             "`heliograph cluster set registration closed`",
         ] {
-            assert!(report.contains(expected), "{expected} is not in {report}");
+            assert!(report.contains(expected), "expected {expected} in {report}");
         }
     }
     assert!(metrics().contains("heliograph_node_config_drift{key=\"client.registration\"} 1"));
@@ -72,7 +73,7 @@ fn config_drift_is_reported_until_resolved() {
     assert!(metrics().contains("heliograph_node_config_drift{key=\"cluster.replicas\"} 1"));
     drop(node);
 
-    // The setting is in force and no longer in the file, which is not drift.
+    // A setting that is in effect but absent from the configuration file does not count as drift.
     fs::write(&cluster_toml, one_node).unwrap();
     let _node = start("replicas = 1\nshards = 1", "");
     wait_for(status, |output| output.contains(": healthy, "));

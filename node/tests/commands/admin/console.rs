@@ -1,4 +1,4 @@
-//! The operators' console at the admin port, in a real browser, as whoever is woken by an alert sees it.
+//! Tests the operator console on the admin port in a real browser.
 
 use std::path::Path;
 
@@ -10,13 +10,13 @@ use crate::{
 #[test]
 fn console_shows_problems_and_remedies_in_browser() {
     if !support::is_installed("chromium") {
-        eprintln!("skipped: there is no chromium");
+        eprintln!("skipped: chromium is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     dev.wait_until_ready();
-    // The console names settings as the command does that changes them.
+    // The console must use the same setting names as the CLI.
     let listed =
         support::heliograph(&["cluster", "settings", "--data-dir", dir.path().to_str().unwrap()]);
     let listed = utf8(&listed.stdout);

@@ -1,4 +1,4 @@
-//! `heliograph devices` against a real node: from the operator's invitation to a device's first message.
+//! Tests the `heliograph devices` commands against a real node.
 
 use std::{fs, path::PathBuf, process::Output};
 
@@ -7,18 +7,18 @@ use tempfile::TempDir;
 
 use crate::support::{self, TestProcess, utf8};
 
-/// A node with its operators' port.
+/// A single node with the admin API enabled.
 struct AdminNode {
     _node: TestProcess,
     dir: TempDir,
-    /// The port for clients.
+    /// The node's HTTP port for clients.
     http: u16,
     admin: String,
     token: PathBuf,
 }
 
 impl AdminNode {
-    /// `client` is more of what the node says to clients.
+    /// Starts the node. `client_config` holds extra keys for the `[client]` section.
     fn start(client_config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
@@ -35,7 +35,7 @@ impl AdminNode {
         Self { _node: TestProcess::serve(&config), dir, http, admin, token }
     }
 
-    /// `heliograph devices`.
+    /// Runs `heliograph devices ARGS` against this node.
     fn devices(&self, args: &[&str]) -> Output {
         let target = ["--url", &self.admin, "--token-file", self.token.to_str().unwrap()];
         support::heliograph(&[&["devices"], args, &target].concat())
@@ -47,7 +47,7 @@ fn invite_mode_registers_only_invited_devices() {
     let node = AdminNode::start("registration = \"invite\"");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Until the cluster is formed and all of it knows entities.
+    // Retry until the cluster has formed and enabled entities.
     let invited = support::eventually(60, || {
         let invited = devices(&["invite", "--devices", "2", "--note", "the school"]);
         if invited.status.success() { Ok(utf8(&invited.stdout)) } else { Err(invited) }
@@ -92,7 +92,7 @@ fn operator_releases_device_id_to_new_key() {
     let node = AdminNode::start("");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Until all of the cluster knows what it takes.
+    // Retry until the cluster has enabled the features that takeovers need.
     support::eventually(60, || match devices(&["takeovers"]) {
         requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),
@@ -113,7 +113,7 @@ fn operator_releases_device_id_to_new_key() {
     assert!(sent.stderr.is_empty(), "{}", utf8(&sent.stderr));
     let rejected = utf8(&send("new.key").stderr);
     let code = rejected.split([' ', ',']).find(|word| word.len() == 9 && word.contains('-'));
-    let code = code.unwrap_or_else(|| panic!("no code: {rejected}"));
+    let code = code.unwrap_or_else(|| panic!("expected a takeover code in: {rejected}"));
     let requests = utf8(&devices(&["takeovers"]).stdout);
     assert!(requests.contains(code) && requests.contains("alice"), "{requests}");
     let wrong_device = devices(&["approve-takeover", code, "--device", "bob"]);
@@ -126,7 +126,10 @@ fn operator_releases_device_id_to_new_key() {
     assert!(released.status.success(), "{}", utf8(&released.stderr));
     let sent = send("new.key");
     assert!(sent.status.success(), "{}", utf8(&sent.stderr));
-    assert!(utf8(&send("old.key").stderr).contains("device_taken"), "it has lost the id");
+    assert!(
+        utf8(&send("old.key").stderr).contains("device_taken"),
+        "the old key should no longer own the device id"
+    );
 }
 
 #[test]
@@ -193,7 +196,10 @@ fn import_reserves_device_ids_for_their_keys() {
         );
     }
     for (device, key) in [("alice", "mallory.key"), ("A1ice", "mallory.key")] {
-        assert!(!send(device, key).status.success(), "{device} is kept");
+        assert!(
+            !send(device, key).status.success(),
+            "{device} should be reserved for the imported key"
+        );
     }
     assert!(
         send("alice", "alice.key").status.success() && send("carol", "carol.key").status.success()

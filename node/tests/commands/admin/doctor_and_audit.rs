@@ -1,4 +1,4 @@
-//! What operators are told: of a machine by `heliograph doctor`, and of what they did by the audit log.
+//! Tests `heliograph doctor` and the audit log of admin requests.
 
 use std::{
     fs,
@@ -51,13 +51,13 @@ fn audit_log_records_only_authenticated_admin_requests() {
         let (_, response) = admin_client.get("/admin/v1/audit", token).unwrap();
         response["entries"].as_array().unwrap().clone()
     };
-    // The page is for everybody, and everything else for who has the token.
+    // The console's static files are public. All other requests need the admin token.
     for (method, path) in [("POST", "/"), ("DELETE", "/main.js"), ("POST", "/admin/v1/rebalance")] {
         let (status, _) = admin_client.request(method, path, "guess", "").unwrap();
         assert!(matches!(status, 401 | 405), "{method} {path}: {status}");
     }
     assert_eq!(admin_client.post("/admin/v1/rebalance", token, "").unwrap().0, 200);
-    // Whoever hangs up before the answer is noted as well.
+    // A request is audited even if the client disconnects before the response.
     let request = format!(
         "POST /admin/v1/nodes/3/drain HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {token}\r\n\r\n",
         admin_client.address()
@@ -69,7 +69,8 @@ fn audit_log_records_only_authenticated_admin_requests() {
     let attempts = (0..200).take_while(|wait| {
         let mut stream = TcpStream::connect(admin_client.address()).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        // Until the node has begun with it, and has not answered yet.
+        // Wait longer on each attempt, to disconnect after the node starts the request but before
+        // it responds.
         support::idle(Duration::from_millis(*wait));
         drop(stream);
         !is_drained()

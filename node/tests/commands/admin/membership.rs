@@ -1,5 +1,7 @@
-//! The life of a cluster of real processes: a node joins, one loses its disk and is replaced, one
-//! leaves; whatever was accepted before is delivered after all of it.
+//! Tests membership changes on a cluster of real processes.
+//!
+//! One node joins, one loses its disk and is replaced, and one is removed. All accepted messages
+//! must still be delivered afterward.
 
 use std::{
     fs,
@@ -10,10 +12,10 @@ use std::{
 use crate::support::{self, DevCluster, HttpClient, eventually, free_port, utf8};
 use serde_json::Value;
 
-/// How long moving the replicas of an idle cluster may take on a busy machine.
+/// Maximum time to move the replicas of an idle cluster on a busy machine.
 const MOVE_TIMEOUT_SECONDS: u64 = 180;
 
-/// A node started by hand, logging to a file. Dropping it kills it.
+/// A `heliograph serve` process that logs to a file and is killed on drop.
 struct NodeProcess {
     child: Child,
     log: PathBuf,
@@ -32,7 +34,7 @@ impl NodeProcess {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Waits for its end; its exit code and log.
+    /// Waits for the node to exit. Returns its exit code and log.
     fn wait_for_exit(&mut self) -> (Option<i32>, String) {
         let log = self.log.clone();
         let status = eventually(90, || {
@@ -48,20 +50,20 @@ impl Drop for NodeProcess {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.log.display(), self.log());
         }
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// `kill -9`; answers when the process is gone, and its ports with it.
+/// Sends SIGKILL and waits until the process is gone, so that its ports are free.
 fn kill_and_wait(pid: u32) {
     support::kill(pid);
     let process = PathBuf::from(format!("/proc/{pid}"));
     eventually(60, || if process.exists() { Err(pid) } else { Ok(()) });
 }
 
-/// The directory of a `heliograph dev` and its operator.
+/// Runs `heliograph cluster` commands against the `heliograph dev` cluster in a directory.
 struct Operator<'a>(&'a Path);
 
 impl Operator<'_> {
@@ -75,7 +77,8 @@ impl Operator<'_> {
         support::cluster_json(&output)
     }
 
-    /// The token that a change makes, in a file.
+    /// Runs a command that issues a join token, writes the token to a file, and returns the file's
+    /// path.
     fn write_join_token(&self, args: &[&str]) -> PathBuf {
         let token = self.json(args)["token"].as_str().unwrap().to_owned();
         let file = self.0.join("join-token");
@@ -83,7 +86,8 @@ impl Operator<'_> {
         file
     }
 
-    /// Waits until status says of each of `nodes` that it serves, with replicas or without.
+    /// Waits until the cluster is healthy and consists of exactly `nodes`, each ready and holding
+    /// replicas.
     fn wait_until_healthy(&self, nodes: &[u64]) -> Value {
         eventually(MOVE_TIMEOUT_SECONDS, || {
             let status = self.json(&["status"]);
@@ -125,8 +129,8 @@ fn messages_survive_node_join_replacement_and_removal() {
     let (alice, bob) = (third.register("alice"), third.register("bob"));
     (0..4).for_each(|id| send(&third, &alice, id));
 
-    // A fourth node, on the configuration of another with what differs. Without a token it is told
-    // what it lacks.
+    // Start a fourth node from the first node's configuration, with environment overrides. Without
+    // a join token, the node exits and explains what is missing.
     let tls = dir.path().join("tls");
     let add_node =
         ["init-tls", "--dir", tls.to_str().unwrap(), "--add-node", "4=localhost,127.0.0.1"];
@@ -161,7 +165,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let joining = with_token(&fourth_env);
     let joining: Vec<_> = joining.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     let _fourth = NodeProcess::start(&log, &nodes[0].config, &joining);
-    // It has its place, and the load is evened out to it.
+    // Wait until the new node is active, then rebalance replicas onto it.
     eventually(60, || {
         let status = operator.json(&["status"]);
         if status["nodes"][3]["state"] == "active" { Ok(()) } else { Err(status) }
@@ -173,7 +177,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     send(&fourth, &alice, 4);
     assert_eq!(pending_ids(&fourth, &bob), ["m0", "m1", "m2", "m3", "m4"]);
 
-    // Node 1 loses its disk: with empty hands it is refused, with a token it begins anew.
+    // Node 1 loses its disk. It cannot rejoin with an empty disk until it has a replacement token.
     kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");
@@ -187,7 +191,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     operator.wait_until_healthy(&[1, 2, 3, 4]);
     send(&first, &alice, 5);
 
-    // Node 2 leaves; nothing of it is needed any more.
+    // After node 2 is removed, the cluster must work without it.
     let removed = operator.run(&["remove", "2", "--wait"]);
     assert!(removed.status.success(), "{}", utf8(&removed.stderr));
     kill_and_wait(nodes[1].pid);

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Tests of the operator's tools: admin commands, the console and the runbooks.
 
 mod cluster;
 mod config_drift;

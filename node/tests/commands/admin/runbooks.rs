@@ -1,4 +1,5 @@
-//! Runbooks, gone through: what an alert is about is brought about, seen where the runbook looks, and mended as it says.
+//! Runbook drills. Each test causes the problem behind an alert, checks the symptoms that the
+//! runbook lists, and applies the runbook's fix.
 
 use std::{
     fs,
@@ -13,23 +14,23 @@ use serde_json::{Value, json};
 
 use crate::support::{self, DevCluster, HttpClient, TestProcess, eventually, heliograph, utf8};
 
-/// Far longer than anything here takes, on a busy machine too.
+/// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT_SECONDS: u64 = 120;
 const SEND_PATH: &str = "/api/v1/messages/send";
 
-/// The sum of those values of a metric whose lines have all these labels.
+/// Returns the sum of the samples of metric `name` that have all the given labels.
 fn metric(client: &HttpClient, name: &str, labels: &[&str]) -> f64 {
     let metrics = eventually(TIMEOUT_SECONDS, || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });
-    assert!(metrics.contains(&format!("# TYPE {name} ")), "there is no {name}");
+    assert!(metrics.contains(&format!("# TYPE {name} ")), "metric {name} is not exported");
     let lines = metrics.lines().filter_map(|line| line.strip_prefix(name));
     let lines = lines.filter(|line| labels.iter().all(|label| line.contains(label)));
     lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
 }
 
-/// Looks until it is as wanted.
+/// Calls `poll` until its result satisfies `predicate`. `description` is printed on timeout.
 fn wait_until<T: std::fmt::Debug>(
     description: &str,
     poll: impl Fn() -> T,
@@ -45,7 +46,7 @@ fn message(id: &str) -> String {
     json!({"recipient_id": "alice", "message_id": id, "content": "aGVsbG8="}).to_string()
 }
 
-/// A cluster of one node. Its `settings` go on in the section `client`.
+/// A single-node cluster. The `settings` passed to `start` are appended to its `[client]` section.
 struct SingleNode {
     process: TestProcess,
     client: HttpClient,
@@ -110,10 +111,12 @@ fn requests_and_submissions_fail_until_quorum_returns() {
     }
     let publisher = TestProcess::spawn(&publish, dir.path());
     wait_until("a request fails", send, |response| matches!(response, Some((503, _))));
-    wait_until("it is counted", failures, |count| *count > before.0);
+    wait_until("the failed request is counted", failures, |count| *count > before.0);
     wait_until("a submission fails", || submissions("failed"), |count| *count > before.1);
     drop(publisher);
-    wait_until("status tells why", status, |output| output.contains(": unavailable, "));
+    wait_until("status reports the cluster as unavailable", status, |output| {
+        output.contains(": unavailable, ")
+    });
 
     dev.restart_exited_nodes();
     wait_until("accepted", send, |response| matches!(response, Some((202, _))));
@@ -165,7 +168,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     const ACCEPT_ERRORS_METRIC: &str = "heliograph_server_accept_errors_total";
     let node = SingleNode::start("");
     let mut established = TcpStream::connect(node.client.address()).unwrap();
-    // Connections are accepted in their order: by this answer, the early one is in.
+    // Connections are accepted in order, so this response proves that `established` was accepted.
     assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
     let zero_limit = Rlimit { current: Some(0), maximum: Some(0) };
     prlimit(Some(Pid::from_child(&node.process.0)), Resource::Nofile, zero_limit).unwrap();
@@ -185,7 +188,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
 }
 
-/// Begins requests of 20 MB together. Each lacks its last byte, a blank.
+/// Starts 80 requests with 20 MB of bodies in total. Each body lacks its last byte, a space.
 fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
     const BODY_BYTES: usize = 250_000;
     let send_partial = |_| {
@@ -200,7 +203,7 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
         let mut stream = TcpStream::connect(client.address()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
         stream.set_write_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
-        // The node may have heard enough at any time.
+        // Ignore write errors, because the node may reject the request at any time.
         let _ = stream.write_all(request.as_bytes());
         stream
     };
@@ -214,7 +217,7 @@ fn raising_client_memory_limit_stops_rejections() {
     let alice = node.client.register("alice");
     let requests = send_partial_requests(&node.client, &alice);
     wait_until(
-        "some are refused",
+        "some requests are rejected",
         || metric(&node.client, REJECTIONS_METRIC, &[]),
         |count| *count > 0.0,
     );
@@ -223,7 +226,9 @@ fn raising_client_memory_limit_stops_rejections() {
     let node = node.restart("max-memory = \"256MiB\"");
     let mut requests = send_partial_requests(&node.client, &alice);
     let held = || metric(&node.client, "heliograph_server_client_memory_bytes", &[]);
-    wait_until("they hold more than there was", held, |bytes| *bytes > f64::from(16 << 20));
+    wait_until("requests use more memory than the old limit", held, |bytes| {
+        *bytes > f64::from(16 << 20)
+    });
     let (mut last, mut response) = (requests.pop().unwrap(), [0; 12]);
     last.write_all(b" ").unwrap();
     last.read_exact(&mut response).unwrap();
@@ -236,7 +241,8 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
     let node = SingleNode::start("[storage]\nkey-rotation-interval = \"2s\"");
     let epoch = metric(&node.client, "heliograph_node_key_rotation_interval_seconds", &[]);
     let epochs = || metric(&node.client, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
-    // A link to a directory in its place keeps even root from overwriting the newest key.
+    // Replace the newest key with a symlink to a directory, so that even root cannot overwrite the
+    // key.
     support::signal(node.process.0.id(), Signal::STOP);
     let files = fs::read_dir(node.dir.path().join("data/keys")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());
@@ -253,8 +259,10 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
     wait_until("the oldest key is too old", epochs, |epochs| *epochs > 2.0);
 
     fs::rename(&moved_key, &key).unwrap();
-    wait_until("it is destroyed", || key.exists(), |exists| !exists);
-    wait_until("the oldest key is young", epochs, |epochs| *epochs < 2.0);
+    wait_until("the old key is destroyed", || key.exists(), |exists| !exists);
+    wait_until("the oldest key is less than two rotation intervals old", epochs, |epochs| {
+        *epochs < 2.0
+    });
 }
 
 #[test]
@@ -283,19 +291,25 @@ fn replica_moves_finish_after_target_disk_repair() {
     };
     let status = || utf8(&run(&["status"]).stdout);
 
-    // Its new disk takes nothing.
+    // Simulate an unusable disk by putting a file in place of the data directory.
     fs::write(&nodes[2].data_dir, "").unwrap();
     let mut failing = TestProcess(serve.spawn().unwrap());
-    eventually(TIMEOUT_SECONDS, || failing.0.try_wait().unwrap().ok_or("it runs without a disk"));
+    eventually(TIMEOUT_SECONDS, || {
+        failing
+            .0
+            .try_wait()
+            .unwrap()
+            .ok_or("the node should exit if its data directory is unusable")
+    });
     let output = fs::read_to_string(&log).unwrap();
     assert!(output.contains(&nodes[2].data_dir) && output.contains("os error"), "{output}");
     wait_until("replicas move", || moving(&clients[..2]), |groups| *groups > 0.0);
-    wait_until("status shows them", status, |output| output.contains("MOVING"));
+    wait_until("status shows the moving replicas", status, |output| output.contains("MOVING"));
 
     fs::remove_file(&nodes[2].data_dir).unwrap();
     let _repaired = TestProcess(serve.spawn().unwrap());
-    wait_until("all is well", status, |output| {
+    wait_until("the cluster is healthy and all moves are finished", status, |output| {
         output.contains(": healthy, ") && !output.contains("MOVING")
     });
-    wait_until("nothing moves", || moving(&clients), |groups| *groups == 0.0);
+    wait_until("the metric reports no moving groups", || moving(&clients), |groups| *groups == 0.0);
 }

@@ -1,4 +1,4 @@
-//! What operators change while a cluster of real nodes serves.
+//! Tests changing cluster settings while real nodes are serving.
 
 use std::{path::Path, process::Output};
 
@@ -30,7 +30,7 @@ fn cluster_settings_take_effect_at_runtime() {
     let (alice, bob) = (nodes[0].register("alice"), nodes[1].register("bob"));
     assert_eq!(send(&nodes[0], &alice, "before").0, 202);
 
-    // In force on all nodes: within a second, where nothing else has the processors.
+    // A setting takes effect on all nodes within 1 second, or later if the CPUs are busy.
     set(dir.path(), "files", "off");
     for node in &nodes {
         support::eventually(10, || match node.get("/api/v1/gateway/status", "") {
@@ -42,7 +42,8 @@ fn cluster_settings_take_effect_at_runtime() {
     let (code, problem) = nodes[2].post("/api/v1/files/send", &alice, &file).unwrap();
     assert_eq!((code, &problem["code"]), (403, &json!("feature_disabled")));
 
-    // What shards decide by comes through their logs, whichever node is asked.
+    // Settings that shards enforce are replicated through the shard logs, so they apply on every
+    // node.
     set(dir.path(), "mailbox-messages", "100");
     let sent = |number: usize| send(&nodes[number % 3], &alice, &format!("m{number}"));
     let mut numbers = 0..;
@@ -53,9 +54,12 @@ fn cluster_settings_take_effect_at_runtime() {
     });
     assert_eq!((rejected.0, &rejected.1["code"]), (429, &json!("mailbox_full")));
     let pending = nodes[2].get("/api/v1/messages/receive/bob?limit=1000", &bob).unwrap().1;
-    assert!(pending.as_array().unwrap().len() >= 100, "what was accepted stays: {pending}");
+    assert!(
+        pending.as_array().unwrap().len() >= 100,
+        "accepted messages should be kept: {pending}"
+    );
 
-    // They are shown as they were set, and wrong ones are refused with what they may be.
+    // Settings are listed as they were set. An invalid value is rejected with the allowed values.
     let deprecated = run_cluster(dir.path(), &["set", "ttl-max", "100days"]);
     let warning = utf8(&deprecated.stderr);
     assert!(deprecated.status.success(), "{warning}");
@@ -80,7 +84,7 @@ fn cluster_settings_take_effect_at_runtime() {
         assert!(stderr.contains(expected), "{stderr}");
     }
 
-    // A closed gateway takes nobody new, and goes on for those who are there.
+    // Closing registration rejects new devices.
     set(dir.path(), "registration", "closed");
     let registration = json!({"device_id": "carol", "public_key": "ab".repeat(32)}).to_string();
     support::eventually(10, || match nodes[0].post("/api/v1/auth/register", "", &registration) {
@@ -98,7 +102,8 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     let nodes: Vec<_> =
         dev.wait_until_ready().iter().map(|node| HttpClient::new(&node.url)).collect();
     let alice = nodes[0].register("alice");
-    // Their mailboxes are in different shards, and each of them takes far more.
+    // The recipients' mailboxes are in different shards, and each mailbox has room for far more
+    // than the sender's quota.
     let recipients: Vec<String> = (0..6).map(|number| format!("friend-{number}")).collect();
     let keys: Vec<String> = recipients.iter().map(|name| nodes[1].register(name)).collect();
     let mut number = 0;
@@ -111,10 +116,10 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     };
     set(dir.path(), "sender-messages", "200");
     for other in &recipients {
-        // More than so many a shard tells of.
+        // Send enough messages that each shard reports this sender's usage to the other shards.
         (0..40).for_each(|_| assert!(matches!(send(other).0, 202 | 429)));
     }
-    // To anybody, as soon as the leaders have told each other.
+    // Once the leaders have exchanged their usage, messages to any recipient are rejected.
     for other in [&recipients[0], &recipients[5]] {
         support::eventually(20, || match send(other) {
             (429, problem) if problem["code"] == "sender_quota_exceeded" => Ok(()),
@@ -144,7 +149,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         other => Err(other),
     });
 
-    // What was read makes room.
+    // Acknowledging messages frees the sender's quota.
     for (other, key) in recipients.iter().zip(&keys) {
         let path = format!("/api/v1/messages/receive/{other}?limit=1000");
         let pending = nodes[2].get(&path, key).unwrap().1;

@@ -1,4 +1,4 @@
-//! Marks: texts that stand nowhere else, so that it can be told where they got to, in whatever form.
+//! Canaries: unique strings that reveal where client data ends up, in any common encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,25 +7,29 @@ use base64::{
     engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD},
 };
 
-/// What a disk may know of a mark.
+/// The period for which a canary may be stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
-    /// Nothing, at no time.
+    /// The canary must never be stored.
     Never,
-    /// It may be there, sealed, until the forgetting time is over: it was refused when it had been written.
+    /// The canary may be stored encrypted until its storage key is destroyed. Its request was
+    /// rejected after being written to the log.
     Transient,
-    /// It is there, sealed, until it is settled and the forgetting time is over.
+    /// The canary is stored encrypted until its message is acknowledged or canceled and the storage
+    /// key is destroyed.
     Message,
-    /// It names a registered device, and is there as long as that is.
+    /// The canary is part of a device's registration and is stored for as long as the device
+    /// exists.
     Device,
 }
 
-/// All marks of a test, by what they are.
+/// All canaries of a test, by descriptive name.
 #[derive(Default)]
 pub(super) struct Canaries(BTreeMap<&'static str, (Retention, Vec<u8>)>);
 
 impl Canaries {
-    /// A new mark. No letter of it is in Base64 or in an address what it is in plain text.
+    /// Creates and returns a canary. It contains a non-ASCII letter, so its escaped forms in URLs
+    /// and JSON differ from the plain text.
     pub(super) fn add(&mut self, name: &'static str, retention: Retention) -> String {
         let hash = blake3::hash(name.as_bytes()).to_hex();
         let canary = format!("{}é{}", &hash[..14], &hash[14..30]);
@@ -33,26 +37,26 @@ impl Canaries {
         canary
     }
 
-    /// The same where nothing but ASCII is allowed.
+    /// Creates and returns a canary for a field that allows only ASCII.
     pub(super) fn add_ascii(&mut self, name: &'static str, retention: Retention) -> String {
         let canary = blake3::hash(name.as_bytes()).to_hex()[..32].to_owned();
         self.insert(name, retention, &canary);
         canary
     }
 
-    /// A mark that the gateway drew.
+    /// Adds an existing value as a canary, such as an API key that the server generated.
     pub(super) fn insert(&mut self, name: &'static str, retention: Retention, canary: &str) {
         let previous = self.0.insert(name, (retention, canary.as_bytes().to_vec()));
         assert!(previous.is_none() && canary.len() >= 16, "{name}");
     }
 
-    /// Those with such a life.
+    /// Returns the names of the canaries with the given retention.
     pub(super) fn names_with(&self, retention: Retention) -> BTreeSet<&'static str> {
         let matching = self.0.iter().filter(|(_, (actual, _))| *actual == retention);
         matching.map(|(name, _)| *name).collect()
     }
 
-    /// What finds them.
+    /// Builds a matcher that finds all canaries in all encodings.
     pub(super) fn matcher(&self) -> Matcher {
         let mut matcher = Matcher { needles: Vec::new(), by_prefix: vec![Vec::new(); 1 << 16] };
         for (name, (_, canary)) in &self.0 {
@@ -66,7 +70,7 @@ impl Canaries {
     }
 }
 
-/// All that a mark may look like.
+/// Returns every encoded form of a canary, each with the name of its encoding.
 fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let text = str::from_utf8(canary).unwrap();
     let percent = |is_upper: bool| {
@@ -83,36 +87,36 @@ fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     });
     let numbers: Vec<String> = canary.iter().map(u8::to_string).collect();
     let mut encodings = vec![
-        ("as it is", text.to_owned()),
+        ("in plain text", text.to_owned()),
         ("in hex", hex::encode(canary)),
-        ("in HEX", hex::encode_upper(canary)),
-        ("in an address", percent(true)),
-        ("in an address", percent(false)),
+        ("in uppercase hex", hex::encode_upper(canary)),
+        ("percent-encoded", percent(true)),
+        ("percent-encoded", percent(false)),
         ("in JSON", in_json.collect()),
         ("escaped", canary.escape_ascii().to_string()),
-        ("as numbers", numbers.join(", ")),
+        ("as decimal bytes", numbers.join(", ")),
     ];
-    // Wherever in the encoded text it begins.
+    // The canary can start at any of the three alignments within Base64 text.
     for skipped in 0..3 {
         let aligned = &canary[skipped..];
         let aligned = &aligned[..aligned.len() / 3 * 3];
         encodings.push(("in Base64", STANDARD_NO_PAD.encode(aligned)));
         encodings.push(("in Base64", URL_SAFE_NO_PAD.encode(aligned)));
     }
-    // Some look the same.
+    // Some encodings produce identical text, so remove the duplicates.
     let mut seen = BTreeSet::new();
     encodings.retain(|(_, text)| seen.insert(text.clone()));
     encodings.into_iter().map(|(encoding, text)| (encoding, text.into_bytes())).collect()
 }
 
-/// Finds marks in bytes.
+/// Searches bytes for encoded canaries.
 pub(super) struct Matcher {
     needles: Vec<(&'static str, &'static str, Vec<u8>)>,
-    /// By their first two bytes.
+    /// Indexes into `needles`, grouped by the first two bytes of the needle.
     by_prefix: Vec<Vec<usize>>,
 }
 
-/// Where a mark is.
+/// An occurrence of a canary in the searched bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Match {
     pub(super) canary: &'static str,
@@ -121,7 +125,7 @@ pub(super) struct Match {
 }
 
 impl Matcher {
-    /// All places.
+    /// Returns every occurrence of a canary in `bytes`.
     pub(super) fn find(&self, bytes: &[u8]) -> Vec<Match> {
         let mut found = Vec::new();
         for (offset, pair) in bytes.windows(2).enumerate() {
@@ -135,7 +139,8 @@ impl Matcher {
         found
     }
 
-    /// The lines of a text that have one, each with what is in it.
+    /// Returns the lines of `text` that contain a canary, each prefixed with the canary's name and
+    /// encoding.
     pub(super) fn matching_lines(&self, text: &[u8]) -> Vec<String> {
         let line = |found: Match| {
             let from = text[..found.offset]

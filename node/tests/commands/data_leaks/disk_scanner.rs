@@ -1,9 +1,12 @@
-//! Somebody with a node's disk and its keys: opens whatever they open, also what no store knows any more. Written
-//! after `docs/reference/`, and not with the code that it judges.
+//! Simulates an attacker who has a node's disk and storage keys.
 //!
-//! A sealed body is a counter, and as many bytes as it had, XORed with what key and counter yield (AES-GCM). To read it
-//! takes no more than to know where it may begin: behind the number of its key. What else stands behind such a number
-//! yields noise.
+//! The scanner decrypts everything that the keys can decrypt, including data that the stores have
+//! deleted. It is written from `docs/reference/` and shares no code with the storage crate that it
+//! checks.
+//!
+//! An encrypted body is a counter followed by the plaintext XORed with the AES-GCM keystream for
+//! that key and counter. Each body follows its key id, so the scanner tries to decrypt after every
+//! occurrence of a key id. False matches produce only noise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,26 +18,27 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use super::canary::Matcher;
 
-/// The largest row and what may stand around it.
+/// Size of the largest row, including its framing.
 const MAX_ROW_BYTES: usize = 70 << 10;
-/// More is no entry of the log.
+/// Upper bound on the size of a log entry. A larger length field is a false match.
 const MAX_ENTRY_BYTES: usize = 8 << 20;
-/// A snapshot's header, and each of its blocks but the last.
+/// Size of a snapshot's header. Blocks of `SNAPSHOT_BLOCK_BYTES` follow it, and only the last block
+/// may be shorter.
 const SNAPSHOT_HEADER_BYTES: usize = 32;
 const SNAPSHOT_BLOCK_BYTES: usize = 65_560;
 
-/// What a disk tells.
+/// The canaries found in a data directory.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ScanResult {
-    /// To anybody.
+    /// Canaries that are readable without any key.
     pub(super) plaintext: BTreeSet<&'static str>,
-    /// To who has its keys.
+    /// Canaries that are readable with the node's storage keys.
     pub(super) decrypted: BTreeSet<&'static str>,
-    /// In which files.
+    /// The files in which each canary was found.
     pub(super) locations: BTreeSet<(&'static str, PathBuf)>,
 }
 
-/// The keys in a directory, by number.
+/// Reads the storage keys in a directory and returns them by key id.
 pub(super) fn read_keys(dir: &Path) -> BTreeMap<u32, [u8; 32]> {
     let files = list_files(dir).into_iter().filter_map(|path| fs::read(path).ok());
     let keys = files.filter(|file| file.len() == 68 && file.starts_with(b"HELIOKEY"));
@@ -45,21 +49,21 @@ pub(super) fn read_keys(dir: &Path) -> BTreeMap<u32, [u8; 32]> {
     keys.map(key).collect()
 }
 
-/// Reads all files of a data directory, with the keys that are in it.
+/// Scans all files of a data directory for canaries, using the storage keys in that directory.
 pub(super) fn scan(data_dir: &Path, matcher: &Matcher) -> ScanResult {
     let keys = read_keys(&data_dir.join("keys"));
-    assert!(!keys.is_empty(), "{} has no keys", data_dir.display());
+    assert!(!keys.is_empty(), "no storage keys found in {}", data_dir.display());
     let mut scanner =
         DiskScanner { keys, matcher, blob_keys: BTreeMap::new(), result: ScanResult::default() };
     let (chunks, others): (Vec<_>, Vec<_>) =
         list_files(data_dir).into_iter().partition(|path| path.starts_with(data_dir.join("blobs")));
     for path in others {
-        // It may have gone since.
+        // The file may have been deleted since the directory was listed.
         let Ok(file) = fs::read(&path) else { continue };
         scanner.scan_plaintext(&path, &file);
         scanner.scan_encrypted(&path, &file);
     }
-    // Their keys are in rows.
+    // Scan blob chunks last, because their keys are stored in the rows scanned above.
     for path in chunks {
         let Ok(file) = fs::read(&path) else { continue };
         scanner.scan_plaintext(&path, &file);
@@ -77,7 +81,7 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
 struct DiskScanner<'a> {
     keys: BTreeMap<u32, [u8; 32]>,
     matcher: &'a Matcher,
-    /// Names and keys of blobs.
+    /// The blob encryption keys found so far, by blob name.
     blob_keys: BTreeMap<[u8; 16], [u8; 32]>,
     result: ScanResult,
 }
@@ -95,7 +99,8 @@ impl DiskScanner<'_> {
             self.result.decrypted.insert(found.canary);
             self.result.locations.insert((found.canary, path.to_owned()));
         }
-        // MessagePack: 16 bytes, then 32.
+        // Find blob references: a 16-byte name followed by a 32-byte key, both as MessagePack
+        // binary values.
         for offset in 0..bytes.len().saturating_sub(51) {
             if bytes[offset..].starts_with(&[0xc4, 16])
                 && bytes[offset + 18..].starts_with(&[0xc4, 32])
@@ -106,12 +111,12 @@ impl DiskScanner<'_> {
         }
     }
 
-    /// Opens whatever can be sealed with a key that there is.
+    /// Decrypts and scans everything in `file` that may be encrypted with one of the known keys.
     fn scan_encrypted(&mut self, path: &Path, file: &[u8]) {
         if file.starts_with(b"HELIOSEA") {
             let key_id = u32::from_be_bytes(file[12..16].try_into().unwrap());
             let Some(key) = self.keys.get(&key_id).copied() else { return };
-            // A mark may stand on the border of two.
+            // Join the decrypted blocks, because a canary may span a block boundary.
             let blocks = file[SNAPSHOT_HEADER_BYTES..].chunks(SNAPSHOT_BLOCK_BYTES);
             let blocks = blocks.flat_map(|block| match decrypt(&key, block, block.len()) {
                 Some(mut plaintext) => {
@@ -126,7 +131,7 @@ impl DiskScanner<'_> {
         let keys: Vec<(u32, [u8; 32])> =
             self.keys.iter().map(|(offset, key)| (*offset, *key)).collect();
         for (key_id, key) in keys {
-            // An entry of the log: its length, the key's number, a checksum.
+            // A log entry starts with its length, the key id and a checksum.
             for offset in find_offsets(file, key_id.to_le_bytes()).filter(|offset| *offset >= 4) {
                 let length =
                     u32::from_le_bytes(file[offset - 4..offset].try_into().unwrap()) as usize;
@@ -137,7 +142,7 @@ impl DiskScanner<'_> {
                     self.scan_decrypted(path, &plaintext);
                 }
             }
-            // A page of rows, or a large one.
+            // A page of rows or a single large row starts with the key id in big-endian order.
             for offset in find_offsets(file, key_id.to_be_bytes()) {
                 if let Some(plaintext) = decrypt(&key, &file[offset + 4..], MAX_ROW_BYTES) {
                     self.scan_decrypted(path, &plaintext);
@@ -146,7 +151,8 @@ impl DiskScanner<'_> {
         }
     }
 
-    /// A piece of a blob: header, checksum, and what its own key opens.
+    /// Decrypts and scans a blob chunk, which consists of a header, a checksum and data encrypted
+    /// with the blob's key.
     fn scan_blob_chunk(&mut self, path: &Path, file: &[u8]) {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = name.get(..32).and_then(|name| hex::decode(name).ok()).unwrap_or_default();
@@ -159,13 +165,13 @@ impl DiskScanner<'_> {
     }
 }
 
-/// Where four bytes stand.
+/// Returns every offset at which `bytes` occurs in `file`.
 fn find_offsets(file: &[u8], bytes: [u8; 4]) -> impl Iterator<Item = usize> {
     let found = file.iter().enumerate().filter(move |(_, byte)| **byte == bytes[0]);
     found.map(|(offset, _)| offset).filter(move |offset| file[*offset..].starts_with(&bytes))
 }
 
-/// What may be a sealed body of at most so many bytes, as it was.
+/// Decrypts up to `length` bytes as an encrypted body, without verifying the authentication tag.
 fn decrypt(key: &[u8; 32], ciphertext: &[u8], length: usize) -> Option<Vec<u8>> {
     let (counter, body) = ciphertext[..ciphertext.len().min(length)].split_first_chunk::<8>()?;
     let mut nonce = [0; 12];
@@ -173,7 +179,8 @@ fn decrypt(key: &[u8; 32], ciphertext: &[u8], length: usize) -> Option<Vec<u8>> 
     Some(apply_keystream(key, nonce, body))
 }
 
-/// Sealing once more what is sealed takes the seal off.
+/// Decrypts `body` without authentication. AES-GCM XORs a keystream, so encrypting the ciphertext
+/// again yields the plaintext.
 fn apply_keystream(key: &[u8; 32], nonce: [u8; 12], body: &[u8]) -> Vec<u8> {
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
     let (nonce, mut body) = (Nonce::assume_unique_for_key(nonce), body.to_vec());

@@ -1,6 +1,11 @@
-//! The proof of zero knowledge: what clients say is marked in every part, and goes through three nodes that log all
-//! they can. No mark may stand in a log, a metric, a trace or an answer to an operator. Whoever has a node's disk and its keys
-//! reads what waits, and once it is settled and the forgetting time is over finds nothing but who is registered.
+//! Checks that client data does not leak into telemetry and is erased from disk.
+//!
+//! Every field that clients send contains a canary, a unique string. The requests go through three
+//! nodes that log at trace level. No canary may appear in a log, a metric, a trace or an admin
+//! response.
+//!
+//! An attacker with a node's disk and storage keys can read pending messages. After the messages
+//! are acknowledged and the keys have rotated, only device registrations may remain readable.
 
 mod canary;
 mod disk_scanner;
@@ -20,17 +25,18 @@ use crate::{
     telemetry::traces,
 };
 
-/// Of all nodes: so short that the test sees the end of some.
+/// Settings for all nodes. Key rotation and log segments are short, so that old keys and segments
+/// are deleted during the test.
 const SETTINGS: [(&str, &str); 5] = [
     ("HELIOGRAPH_TRACES__SAMPLE_RATIO", "1.0"),
     ("HELIOGRAPH_LOG__LEVEL", "trace"),
     ("HELIOGRAPH_STORAGE__KEY_ROTATION_INTERVAL", "8s"),
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
-    // Where the test has a push service.
+    // The test's fake push service listens on loopback.
     ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
 ];
 
-/// What a thief finds who comes while the node does nothing.
+/// Scans a node's data directory for canaries while the process is paused.
 fn scan_node(node: &DevNode, matcher: &Matcher) -> ScanResult {
     support::signal(node.pid, Signal::STOP);
     let scan = disk_scanner::scan(Path::new(&node.data_dir), matcher);
@@ -38,7 +44,7 @@ fn scan_node(node: &DevNode, matcher: &Matcher) -> ScanResult {
     scan
 }
 
-/// All that nodes say to those who run them.
+/// Returns each node's logs, configuration, metrics and admin responses, labeled by source.
 fn collect_operator_output(dir: &Path, nodes: &[DevNode], token: &str) -> Vec<(String, Vec<u8>)> {
     let mut outputs = Vec::new();
     for (number, node) in (1..).zip(nodes) {
@@ -61,7 +67,8 @@ fn collect_operator_output(dir: &Path, nodes: &[DevNode], token: &str) -> Vec<(S
     outputs
 }
 
-/// All that a collector got, in which each step of a message must be legible.
+/// Returns the traces that the collector received. Waits until they include every step of a
+/// message's delivery.
 fn collect_traces(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
     let mut bytes = Vec::new();
     support::eventually(20, || {
@@ -91,7 +98,11 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
         support::eventually(20, || {
             let scan = scan_node(node, &matcher);
-            assert!(scan.plaintext.is_subset(&device_canaries), "not sealed: {:?}", scan.locations);
+            assert!(
+                scan.plaintext.is_subset(&device_canaries),
+                "message data is stored unencrypted: {:?}",
+                scan.locations
+            );
             assert!(
                 scan.decrypted.is_disjoint(&canaries.names_with(Retention::Never)),
                 "{:?}",
@@ -103,7 +114,8 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
 
     devices.iter().for_each(TestDevice::cancel_sent);
     devices.iter().for_each(TestDevice::ack_all);
-    // Each node forgets from when it has heard so; what is committed the others hear with the next beat.
+    // Wait until every node has applied the acknowledgments. Followers learn of a commit with the
+    // next heartbeat.
     support::idle(Duration::from_secs(2));
     let current_keys =
         |node: &DevNode| disk_scanner::read_keys(&Path::new(&node.data_dir).join("keys"));
@@ -120,11 +132,16 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
             scan_node(node, &matcher)
         };
         let mut scan = scan_after_key_rotation();
-        // What a busy machine dropped a moment later goes with the next keys.
+        // A busy node may delete data just after a rotation. The next rotation then erases that
+        // data.
         if scan.decrypted != device_canaries {
             scan = scan_after_key_rotation();
         }
-        assert!(scan.plaintext.is_subset(&device_canaries), "not sealed: {:?}", scan.locations);
+        assert!(
+            scan.plaintext.is_subset(&device_canaries),
+            "message data is stored unencrypted: {:?}",
+            scan.locations
+        );
         assert_eq!(scan.decrypted, device_canaries, "{:?}", scan.locations);
     }
 
@@ -135,11 +152,11 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         let lines = matcher.matching_lines(&text);
         assert!(lines.is_empty(), "{source}:\n{}", lines.join("\n"));
     }
-    // Whoever finds nothing must be able to: one mark in a log, and one in a file, would have been found.
+    // Verify the test itself: a canary planted in a log and in a data file must be found.
     let key = devices[0].key.as_bytes();
     let log = dir.path().join("node-1/log");
     let mut log = fs::OpenOptions::new().append(true).open(log).unwrap();
-    // At once: the node writes, too.
+    // Use a single write, because the node appends to the same file.
     log.write_all(format!("got {key:?}\n").as_bytes()).unwrap();
     let found = collect_operator_output(dir.path(), &nodes, token)
         .into_iter()

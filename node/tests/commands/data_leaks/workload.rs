@@ -1,4 +1,4 @@
-//! All that clients say to a gateway, with a mark in each part of it.
+//! A workload that sends every kind of client request, with a canary in each field.
 
 use std::{
     io::{Read as _, Write as _},
@@ -14,22 +14,22 @@ use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClien
 use super::canary::{Canaries, Retention};
 use crate::support::{self, DevNode, HttpClient};
 
-/// More than fits into a row.
+/// Size of a message body that is too large for a row and is stored as a blob.
 const LARGE_CONTENT_BYTES: usize = 100 << 10;
 
-/// A device at a node.
+/// A registered device and the HTTP client for its node.
 pub(super) struct TestDevice {
     pub(super) id: String,
     pub(super) key: String,
     client: HttpClient,
-    /// What it takes back in the end: its id, and for whom it was.
+    /// The messages that `cancel_sent` cancels, as (message id, recipient).
     sent: Vec<(String, String)>,
 }
 
 impl TestDevice {
     fn new(node: &DevNode, canaries: &mut Canaries, [id, public, key]: [&'static str; 3]) -> Self {
         let (id, client) = (canaries.add(id, Retention::Device), HttpClient::new(&node.url));
-        // Any 32 bytes may be a key of X25519.
+        // A canary can serve as the public key, because any 32 bytes are a valid X25519 key.
         let public = canaries.add(public, Retention::Device);
         let body = json!({"device_id": id, "public_key": STANDARD.encode(public)});
         let response = support::eventually(30, || {
@@ -43,7 +43,7 @@ impl TestDevice {
         Self { id, key: api_key, client, sent: Vec::new() }
     }
 
-    /// A call that answers this status.
+    /// Retries a request until the response has the `expected` status, and returns the body.
     fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
         support::eventually(60, || {
             let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -58,7 +58,7 @@ impl TestDevice {
         self.call(expected, "POST", path, body)
     }
 
-    /// Takes back what was for nobody, and files that nobody has heard of.
+    /// Cancels the messages and files that no recipient will acknowledge.
     pub(super) fn cancel_sent(&self) {
         for (id, recipient) in &self.sent {
             let (id, recipient) = (percent_encode(id), percent_encode(recipient));
@@ -67,7 +67,7 @@ impl TestDevice {
         }
     }
 
-    /// Acknowledges all that waits, and sleeps for good.
+    /// Deletes the device's push subscription and acknowledges all pending messages.
     pub(super) fn ack_all(&self) {
         self.call(200, "DELETE", "/api/v1/push", &Value::Null);
         let path = format!("/api/v1/messages/receive/{}", percent_encode(&self.id));
@@ -86,12 +86,13 @@ impl TestDevice {
     }
 }
 
-/// A part of a path as clients write it.
+/// Percent-encodes a canary for use in a URL.
 fn percent_encode(text: &str) -> String {
     text.replace('é', "%C3%A9")
 }
 
-/// Says all of it. What it leaves waits for whoever is answered; the last one hears what became of it.
+/// Runs the whole workload and returns the devices, which still have pending messages. The sender
+/// is last, so that it can acknowledge the receipts caused by the others.
 pub(super) fn run_workload(
     nodes: &[DevNode],
     token: &str,
@@ -122,12 +123,12 @@ fn exercise_messages(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Ca
     let id = canaries.add("message id", Retention::Message);
     let content = canaries.add("content", Retention::Message);
     let mut sent = message_body(&bob.id, &id, &content);
-    sent["caption"] = canaries.add("field of a message", Retention::Message).into();
+    sent["caption"] = canaries.add("extra field of a message", Retention::Message).into();
     sent["receipt"] = true.into();
     let send = "/api/v1/messages/send";
     alice.post(202, send, &sent);
     assert_eq!(alice.post(202, send, &sent)["duplicate"], true);
-    let other = canaries.add("content of a conflict", Retention::Transient);
+    let other = canaries.add("content of a conflicting message", Retention::Transient);
     alice.post(409, send, &message_body(&bob.id, &id, &other));
     let status_path = format!(
         "/api/v1/messages/{}/status?recipient_id={}",
@@ -140,9 +141,9 @@ fn exercise_messages(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Ca
         canaries.add("large content", Retention::Message) + &"0".repeat(LARGE_CONTENT_BYTES);
     alice.post(202, send, &message_body(&bob.id, "large", &large));
 
-    // Nobody has this id.
-    let unregistered_id = canaries.add("id of nobody", Retention::Never);
-    let content = canaries.add("content for nobody", Retention::Message);
+    // Send a message to a device id that is not registered.
+    let unregistered_id = canaries.add("unregistered recipient id", Retention::Never);
+    let content = canaries.add("content for an unregistered recipient", Retention::Message);
     alice.post(202, send, &message_body(&unregistered_id, "lost", &content));
     alice.sent.push(("lost".to_owned(), unregistered_id));
 }
@@ -162,8 +163,8 @@ fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canar
     assert!(bob.call(200, "GET", &path, &Value::Null).as_str().unwrap().ends_with("000"));
     alice.sent.push((id, bob.id.clone()));
 
-    let id = canaries.add("id of chunks", Retention::Message);
-    let name = canaries.add("name of chunks", Retention::Message);
+    let id = canaries.add("id of a chunked upload", Retention::Message);
+    let name = canaries.add("file name of a chunked upload", Retention::Message);
     for (index, data) in [first, last].into_iter().enumerate() {
         file = json!({
             "message_id": id, "chunk_index": index, "total_chunks": 2, "chunk_data": data,
@@ -171,28 +172,28 @@ fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canar
         });
         alice.post(200, "/api/v1/files/chunk", &file);
     }
-    // Whoever gets a message under the same id gets the file.
-    let reader = canaries.add("reader without a key", Retention::Message);
+    // A message with the same id as the upload gives its recipient access to the file.
+    let reader = canaries.add("unregistered file recipient", Retention::Message);
     alice.post(202, "/api/v1/messages/send", &message_body(&reader, &id, "a film"));
     alice.sent.push((id, reader));
 }
 
-/// Wakes a phone by a push service on this machine.
+/// Triggers a push notification through a fake push service on loopback.
 fn exercise_push(alice: &TestDevice, carol: &TestDevice, canaries: &mut Canaries) {
-    // Those of RFC 8291, section 5.
+    // The key and secret are the examples from RFC 8291, section 5.
     let key =
         "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
     let secret = "BTBZMqHH6r4Tts7J_aSIgg";
     canaries.insert("push key", Retention::Never, key);
     canaries.insert("push secret", Retention::Never, secret);
-    let path = canaries.add_ascii("address at the push service", Retention::Message);
+    let path = canaries.add_ascii("push endpoint path", Retention::Message);
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
-    // As long as real ones, which do not fit into a page of rows.
+    // Pad the endpoint to a realistic length, which is too large for a page of rows.
     let endpoint = format!("http://{}/{path}{}", service.local_addr().unwrap(), "0".repeat(250));
     let body = json!({"endpoint": endpoint, "keys": {"p256dh": key, "auth": secret}});
     carol.call(200, "PUT", "/api/v1/push", &body);
     assert_eq!(carol.call(200, "GET", "/api/v1/push", &Value::Null)["endpoint"], endpoint);
-    let content = canaries.add("content that wakes", Retention::Message);
+    let content = canaries.add("content that triggers a push", Retention::Message);
     alice.post(202, "/api/v1/messages/send", &message_body(&carol.id, "wake up", &content));
     service.set_nonblocking(true).unwrap();
     let (mut stream, _) = support::eventually(60, || service.accept());
@@ -209,7 +210,7 @@ fn exercise_contacts(bob: &TestDevice, carol: &TestDevice, canaries: &mut Canari
     bob.call(200, "PUT", &friend, &json!({"state": "approved"}));
     assert_eq!(bob.call(200, "GET", &friend, &Value::Null)["state"], "approved");
     bob.call(200, "PUT", &contact_path(&carol.id), &json!({"state": "blocked"}));
-    let content = canaries.add("content that is not accepted", Retention::Transient);
+    let content = canaries.add("content from a blocked sender", Retention::Transient);
     carol.post(403, "/api/v1/messages/send", &message_body(&bob.id, "refused", &content));
 }
 
@@ -241,7 +242,7 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     let (_, rotated) = client.post("/api/v1/auth/rotate", old, "").unwrap();
     canaries.insert("dora's next API key", Retention::Never, rotated["api_key"].as_str().unwrap());
 
-    // Her next phone, which an operator lets in.
+    // Dora registers a new phone, and an operator approves the takeover of her device id.
     let next = canaries.add("dora's next public key", Retention::Device);
     let (status, conflict) = register(&next, json!({}));
     assert_eq!(status, 409, "{conflict}");
@@ -250,10 +251,10 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     assert_eq!(status, 200, "{released}");
 }
 
-/// Somebody gets a lost phone's id back by a recovery code, and links a tablet with the new one.
+/// Recovers a lost phone's device id with a recovery code, then links a tablet to the new phone.
 fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     let client = HttpClient::new(&node.url);
-    // A call with the proof of the key of this seed.
+    // Sends a request with a challenge signed by the key that is derived from `seed`.
     let signed_request = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
         let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
@@ -276,7 +277,7 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     let code = canaries.add_ascii("recovery code", Retention::Never);
     let groups: Vec<_> = (0..code.len()).step_by(4).map(|at| &code[at..at + 4]).collect();
     let formatted_code = groups.join("-");
-    canaries.insert("recovery code on paper", Retention::Never, &formatted_code);
+    canaries.insert("recovery code with hyphens", Retention::Never, &formatted_code);
     let key = register(lost, json!({}));
     signed_request(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
     let key = register(phone, json!({"recovery_code": formatted_code}));
@@ -286,19 +287,20 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     let keys = canaries.add("keys of a link", Retention::Device);
     let link_offer = signed_request(phone, "POST", link, &key, json!({"keys": keys}));
     let code = link_offer["code"].as_str().unwrap();
-    canaries.insert("code of a link", Retention::Never, code);
-    canaries.insert("digits of a link", Retention::Never, &code.replace('-', ""));
+    canaries.insert("link code", Retention::Never, code);
+    canaries.insert("link code without hyphens", Retention::Never, &code.replace('-', ""));
     let key = register(tablet, json!({}));
     assert_eq!(signed_request(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
 }
 
-/// Requests that are wrong, each in its way.
+/// Sends several kinds of invalid requests, each with a canary in the invalid part.
 fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
     let mut canary = |name| canaries.add(name, Retention::Never);
     let send = "/api/v1/messages/send";
-    let text = json!({"recipient_id": [canary("id of a wrong type")], "message_id": canary("refused id").repeat(9)});
+    let text = json!({"recipient_id": [canary("id of a wrong type")], "message_id": canary("overlong message id").repeat(9)});
     alice.post(400, send, &text);
-    let path = format!("/api/v1/messages/receive/{}", percent_encode(&canary("foreign mailbox")));
+    let path =
+        format!("/api/v1/messages/receive/{}", percent_encode(&canary("another device's mailbox")));
     alice.call(403, "GET", &path, &Value::Null);
     let path = format!(
         "/{}?token={}",
@@ -316,19 +318,25 @@ fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
     assert_eq!(status, 401);
     let key = &alice.key;
     for (status, request) in [
-        ("400", format!("GET {} nonsense", canaries.add_ascii("no HTTP", Retention::Never))),
+        (
+            "400",
+            format!(
+                "GET {} nonsense",
+                canaries.add_ascii("malformed request line", Retention::Never)
+            ),
+        ),
         (
             "401",
             format!(
                 "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\nx-mosa-timestamp: {}",
-                canaries.add_ascii("no timestamp", Retention::Never),
+                canaries.add_ascii("invalid timestamp", Retention::Never),
             ),
         ),
         (
             "406",
             format!(
                 "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\naccept: {}",
-                canaries.add_ascii("unknown type", Retention::Never),
+                canaries.add_ascii("unknown media type", Retention::Never),
             ),
         ),
     ] {
@@ -340,7 +348,7 @@ fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
     }
 }
 
-/// A connection of another make.
+/// A WebSocket connection that uses a third-party client library.
 struct Socket {
     ws: WebSocket<TcpStream>,
     is_msgpack: bool,
@@ -375,7 +383,7 @@ impl Socket {
         self.ws.send(frame).unwrap();
     }
 
-    /// Reads until something comes that has this in it.
+    /// Reads frames until one contains `expected`.
     fn read_until(&mut self, expected: &str) {
         loop {
             let data = self.ws.read().unwrap().into_data();
@@ -402,9 +410,9 @@ fn exercise_websockets(
     text.send(&frame);
     text.read_until("accepted");
     msgpack.read_until(frame["note"].as_str().unwrap());
-    let id = canary("id of MessagePack", Retention::Message);
+    let id = canary("id of a MessagePack frame", Retention::Message);
     let mut frame =
-        message_body(&alice.id, &id, &canary("content of MessagePack", Retention::Message));
+        message_body(&alice.id, &id, &canary("content of a MessagePack frame", Retention::Message));
     frame["type"] = "message".into();
     msgpack.send(&frame);
     msgpack.read_until("accepted");
@@ -415,7 +423,7 @@ fn exercise_websockets(
         text.send(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
         msgpack.read_until(&data);
     }
-    let unregistered_id = canary("id of nobody who is called", Retention::Never);
+    let unregistered_id = canary("unregistered call recipient", Retention::Never);
     text.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
 
     text.send(&json!({"type": "attach", "token": carol.key}));
@@ -433,12 +441,13 @@ fn exercise_websockets(
     text.ws.send(Message::text(format!("{{{}", canary("broken frame", Retention::Never)))).unwrap();
     while text.ws.read().is_ok() {}
     let mut unauthenticated = Socket::connect(bob, false);
-    unauthenticated
-        .send(&json!({"type": "auth", "token": canary("token of a stranger", Retention::Never)}));
+    unauthenticated.send(
+        &json!({"type": "auth", "token": canary("invalid WebSocket token", Retention::Never)}),
+    );
     unauthenticated.read_until("auth_error");
 }
 
-/// Server-Sent Events.
+/// Receives a message over Server-Sent Events.
 fn exercise_sse(bob: &TestDevice) {
     let address = bob.client.address();
     let mut stream = TcpStream::connect(address).unwrap();

@@ -1,4 +1,5 @@
-//! `send` and `receive` against a real node that speaks HTTPS with what `init-tls` made.
+//! Tests the client commands against a real node that serves HTTPS with certificates from
+//! `init-tls`.
 
 use std::{
     fs,
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use crate::support;
 
-/// A node of its own, with TLS. Dropping it kills it.
+/// A single node that serves HTTPS. The process is killed on drop.
 struct HttpsNode {
     child: Child,
     url: String,
@@ -19,7 +20,7 @@ struct HttpsNode {
 
 impl Drop for HttpsNode {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -47,7 +48,7 @@ impl HttpsNode {
         fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
-    /// The command with what every command of the client needs.
+    /// Builds a client command with the URL, device, key file and CA arguments set.
     fn client_command(&self, command: &str, device: &str, ca: &str) -> Command {
         let mut cmd = Command::new(env!("CARGO_BIN_EXE_heliograph"));
         cmd.args(command.split(' '))
@@ -83,7 +84,7 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     let unknown = node.send(&["--text", "one"]);
     assert_eq!(unknown.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("heliograph contact"), "{unknown:?}");
-    // Whoever has used a key has a contact beside it.
+    // Using a key for the first time writes a contact file next to the key file.
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
     let first = node.send(&["--text", "one", "--message-id", "m1"]);
     assert!(first.status.success(), "{first:?}");
@@ -94,7 +95,7 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     assert_eq!(conflict.status.code(), Some(8), "{conflict:?}");
     assert!(node.send(&["--text", "two", "--priority", "urgent"]).status.success());
 
-    // What cannot be opened yet waits, whoever acknowledges.
+    // A message that cannot be decrypted yet stays pending, even with `--ack`.
     let [contact, moved] = ["alice.contact", "alice.aside"].map(|name| node.dir.path().join(name));
     fs::rename(&contact, &moved).unwrap();
     let undecryptable = node.receive(&["--ack"]);
@@ -105,21 +106,21 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     );
     fs::rename(&moved, &contact).unwrap();
 
-    // "two" and "one", as often as it is asked, until they are acknowledged.
+    // Every `receive` returns "two" and "one" (in Base64) until the messages are acknowledged.
     assert_eq!(node.receive(&[])[0]["sealed"], true);
     assert_eq!(contents(&node.receive(&[])), ["dHdv", "b25l"]);
     assert_eq!(contents(&node.receive(&["--ack"])), ["dHdv", "b25l"]);
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
 
-    // An API key that is not known (any more) is asked for anew.
+    // If the server rejects the cached API key, the client requests a new one.
     let key_file = node.dir.path().join("bob.key.api-key");
     let forged = fs::read_to_string(&key_file).unwrap().replace("hg1_", "hg1_x");
     fs::write(&key_file, forged).unwrap();
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
 
-    // Longer than the second for which a leader relies on its quorum's last answer.
+    // Stay idle for longer than the leader lease of 1 second.
     support::idle(std::time::Duration::from_millis(1_500));
-    assert_eq!(contents(&node.receive(&[])), [""; 0], "an idle node still answers");
+    assert_eq!(contents(&node.receive(&[])), [""; 0], "an idle node should still serve reads");
 
     let mut follow = node.client_command("receive", "bob", "client-ca.crt");
     let mut follow = follow.args(["--follow", "--ack"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -171,9 +172,9 @@ fn plain_and_encrypted_files_round_trip() {
         let mut client = node.client_command(command, device, "client-ca.crt");
         client.args(args).stdin(Stdio::null()).output().unwrap()
     };
-    assert_eq!(node.receive(&[]).len(), 0, "bob registers");
+    assert_eq!(node.receive(&[]).len(), 0, "bob's mailbox should be empty after registration");
     let sent = support::eventually(30, || {
-        // Once all of the cluster knows files.
+        // Retry until the cluster has enabled file transfers.
         let sent =
             run("file send", "alice", &["--unencrypted", "--to", "bob", from.to_str().unwrap()]);
         if sent.status.success() { Ok(sent) } else { Err(sent) }
@@ -186,7 +187,7 @@ fn plain_and_encrypted_files_round_trip() {
     );
     assert_eq!(notification["file_name"], "sea.jpg");
     let id = notification["file_id"].as_str().unwrap();
-    // Somebody was cut off.
+    // Simulate an interrupted download, which the client must resume.
     fs::write(node.dir.path().join(format!("got.jpg.{id}.part")), &data[..1_000_001]).unwrap();
     let get = || run("file get", "bob", &[id, to.to_str().unwrap()]);
     let received = get();
@@ -194,7 +195,7 @@ fn plain_and_encrypted_files_round_trip() {
     assert!(fs::read(&to).unwrap() == data);
     assert!(String::from_utf8_lossy(&get().stderr).contains("the file already exists"));
 
-    // Sealed, nobody on the way knows so much as its name.
+    // For an encrypted file, the server does not even learn the file name.
     node.receive(&["--ack"]);
     let sent = run("file send", "alice", &["--to", "bob", from.to_str().unwrap()]);
     assert!(sent.status.success(), "{sent:?}");
@@ -218,7 +219,7 @@ fn plain_and_encrypted_files_round_trip() {
 #[test]
 fn send_explains_untrusted_ca_and_oversized_message() {
     let mut node = HttpsNode::start();
-    // The wrong authority: this is not the node we mean.
+    // With the wrong CA, the client must not trust the node's certificate.
     let mut wrong_ca = node.client_command("send", "alice", "cluster-ca.crt");
     let args = ["--to", "bob", "--text", "x", "--timeout", "2s"];
     let wrong_ca = wrong_ca.args(args).output().unwrap();
@@ -234,7 +235,7 @@ fn send_explains_untrusted_ca_and_oversized_message() {
     let stderr = String::from_utf8(large.stderr).unwrap();
     assert_eq!(stderr, "heliograph: the message exceeds the limit of 1048576 bytes\n");
 
-    // A clean end, told in JSON.
+    // The node shuts down cleanly on SIGTERM, and every log line is JSON.
     support::signal(node.child.id(), rustix::process::Signal::TERM);
     let status = support::eventually(40, || node.child.try_wait().unwrap().ok_or(()));
     let log = node.log();

@@ -1,4 +1,4 @@
-//! A file on its way through a cluster of real processes, one of which dies meanwhile.
+//! Tests a large file transfer through a real cluster in which one node crashes during the upload.
 
 use std::{fmt::Write as _, io::Read as _};
 
@@ -7,14 +7,15 @@ use serde_json::{Value, json};
 
 use crate::support::{self, DevCluster, DevNode, HttpClient};
 
-/// Bytes of a chunk.
+/// Size of each uploaded chunk.
 const CHUNK_BYTES: usize = 4 << 20;
-/// By how much a node's memory may grow, in KiB, however large the file is.
+/// Maximum growth of a node's memory in KiB, regardless of the file size.
 const MAX_GROWTH_KIB: u64 = 32 << 10;
-/// The same while it is fetched: a third of the file, so that a node that held it whole would be found.
+/// Maximum growth of a node's memory during a download, in KiB. This is a third of the file size,
+/// so the test detects a node that buffers the whole file.
 const MAX_DOWNLOAD_GROWTH_KIB: u64 = 16 << 10;
 
-/// Text, of which no two pieces are alike.
+/// Returns the content of a chunk. Every line is unique within the file.
 fn chunk_content(index: usize) -> String {
     let mut text = String::with_capacity(CHUNK_BYTES + 32);
     for line in 0.. {
@@ -27,14 +28,15 @@ fn chunk_content(index: usize) -> String {
     text
 }
 
-/// What a node has in memory, in KiB, but for pages of files.
+/// Returns a node's resident memory in KiB, excluding file-backed pages.
 fn memory_kib(node: &DevNode) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-/// Fetches the file by one request, with an eye on the node; then its end, as who was cut off.
+/// Downloads the file in one request while checking the node's memory use. Then downloads the end
+/// of the file with a range request.
 fn assert_download(node: &DevNode, path: &str, key: &str, total_chunks: usize) {
     let (client, before) = (HttpClient::new(&node.url), memory_kib(node));
     let (mut body, mut buf) = (client.download(path, key, None), vec![0; CHUNK_BYTES]);
@@ -42,9 +44,15 @@ fn assert_download(node: &DevNode, path: &str, key: &str, total_chunks: usize) {
         for part in buf.chunks_mut(CHUNK_BYTES / 16) {
             body.read_exact(part).unwrap();
             let growth = memory_kib(node).saturating_sub(before);
-            assert!(growth <= MAX_DOWNLOAD_GROWTH_KIB, "by {growth} KiB, at chunk {index}");
+            assert!(
+                growth <= MAX_DOWNLOAD_GROWTH_KIB,
+                "memory grew by {growth} KiB at chunk {index}"
+            );
         }
-        assert!(buf == chunk_content(index).as_bytes(), "chunk {index} is another one");
+        assert!(
+            buf == chunk_content(index).as_bytes(),
+            "chunk {index} differs from the uploaded data"
+        );
     }
     let mut tail = [0; 100];
     client
@@ -54,7 +62,7 @@ fn assert_download(node: &DevNode, path: &str, key: &str, total_chunks: usize) {
     assert!(buf.ends_with(&tail));
 }
 
-/// `FILE_MIB` is how large the file is.
+/// Set the `FILE_MIB` environment variable to change the file size from the default of 48 MiB.
 #[test]
 fn large_upload_survives_node_kill_with_bounded_memory() {
     let mib = std::env::var("FILE_MIB").map_or(48, |mib| mib.parse::<usize>().unwrap());
@@ -74,7 +82,7 @@ fn large_upload_survives_node_kill_with_bounded_memory() {
             other => Err(other),
         }
     };
-    // As much as the first chunks take, all that follow take again.
+    // Measure the baseline after the first chunks. Later chunks should reuse the same memory.
     let half = total_chunks / 2;
     for index in 0..4 {
         support::eventually(60, || send(index % 3, index));
@@ -102,7 +110,7 @@ fn large_upload_survives_node_kill_with_bounded_memory() {
     assert_download(&nodes[2], &path, &bob, total_chunks);
     for (node, before) in nodes.iter().zip(before).skip(1) {
         let growth = memory_kib(node).saturating_sub(before);
-        println!("the memory of a node grew by {} MiB", growth >> 10);
-        assert!(growth <= MAX_GROWTH_KIB, "by {growth} KiB, with a file of {mib} MiB");
+        println!("node memory grew by {} MiB", growth >> 10);
+        assert!(growth <= MAX_GROWTH_KIB, "memory grew by {growth} KiB for a file of {mib} MiB");
     }
 }

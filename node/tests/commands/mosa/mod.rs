@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! End-to-end tests of the MOSA frontend: messages, files, recovery, linking and TURN.
 
 mod client;
 mod files;

@@ -1,4 +1,4 @@
-//! What a person with a new phone, or several, does with a real node.
+//! Tests device id recovery and device linking against a real node.
 
 use std::{
     io::{BufRead as _, BufReader},
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::support::{self, TestProcess, utf8};
 
-/// A node, and the phones' files.
+/// A single node, and the directory that holds the devices' key files.
 struct Gateway {
     _node: TestProcess,
     dir: TempDir,
@@ -29,7 +29,7 @@ impl Gateway {
             dir,
             url: format!("http://127.0.0.1:{port}"),
         };
-        // Until the cluster is formed and all of it knows senders.
+        // Retry until the cluster has formed and enabled contact policies.
         support::eventually(60, || {
             let output = gateway.run("alice", "old", &["contact", "policy"], &["everyone"]);
             if output.status.success() { Ok(()) } else { Err(output) }
@@ -37,7 +37,7 @@ impl Gateway {
         gateway
     }
 
-    /// A command of `device` on the phone whose key is called `key`.
+    /// Builds a client command that runs as `device` with the key file named `key`.
     fn command(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Command {
         let mut client = Command::new(env!("CARGO_BIN_EXE_heliograph"));
         client.args(command).args(["--url", &self.url, "--device", device, "--output", "json"]);
@@ -56,7 +56,7 @@ impl Gateway {
         self.command(device, key, command, args).output().unwrap()
     }
 
-    /// What such a command prints: JSON, a line each.
+    /// Runs a client command, asserts that it succeeds, and parses each output line as JSON.
     fn run_json(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Vec<Value> {
         let output = self.run(device, key, command, args);
         assert!(output.status.success(), "{command:?}: {}", utf8(&output.stderr));
@@ -101,12 +101,16 @@ fn linked_device_receives_copies_until_unlinked() {
     assert_eq!(next()["device_id"], "tablet");
     assert!(link_offer.wait().unwrap().success());
 
-    // Bob seals for the phone alone, whose contact lies beside his.
+    // Bob encrypts only for Alice's phone, whose contact file is in the same directory as his key.
     gateway.run_json("bob", "bob", &["receive"], &[]);
     gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
     let copy = support::eventually(20, || {
         let received = gateway.run_json("tablet", "tablet", &["receive"], &["--ack"]);
-        if received.is_empty() { Err("no copy yet") } else { Ok(received) }
+        if received.is_empty() {
+            Err("the linked device has not received a copy yet")
+        } else {
+            Ok(received)
+        }
     });
     assert_eq!((copy.len(), &copy[0]["content"]), (1, &Value::from("aGVsbG8=")), "{copy:?}");
     assert_eq!((&copy[0]["copy_for"], &copy[0]["sealed"]), (&"alice".into(), &true.into()));

@@ -1,4 +1,5 @@
-//! Calls behind home routers: what status tells a phone opens the TURN server of the operator's guide.
+//! Checks that the TURN credentials in the gateway status work with coturn, configured as in the
+//! operations guide.
 
 use std::{
     fs,
@@ -7,14 +8,14 @@ use std::{
 
 use crate::support::{self, HttpClient, utf8};
 
-/// A TURN server with the configuration of the guide. Dropping it ends it.
+/// A coturn process with the documented configuration. The process is killed on drop.
 struct TurnServer(Child);
 
 impl TurnServer {
     fn start(config: &str, port: u16) -> Self {
         let mut command = Command::new("turnserver");
         command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
-        // Here both ends of the call are on this machine.
+        // Allow loopback peers, because both ends of the test call are on this machine.
         command.args(["--allow-loopback-peers", "--allowed-peer-ip", "127.0.0.1"]);
         command.args(["--pidfile", &format!("{config}.pid")]);
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
@@ -31,7 +32,7 @@ impl Drop for TurnServer {
 #[test]
 fn status_issues_working_turn_credentials_to_devices_only() {
     if !support::is_installed("turnserver") {
-        eprintln!("skipped: there is no coturn");
+        eprintln!("skipped: coturn is not installed");
         return;
     }
     const SECRET: &str = "0123456789abcdef";
@@ -59,8 +60,8 @@ fn status_issues_working_turn_credentials_to_devices_only() {
         let (_, status) = node.get("/api/v1/gateway/status", key).unwrap();
         status["capabilities"]["ice_servers"].as_array().unwrap().clone()
     };
-    assert_eq!(servers("").len(), 1, "TURN servers are for devices");
-    // Once all of the cluster knows how to name a device without saying who it is.
+    assert_eq!(servers("").len(), 1, "only authenticated devices should get TURN servers");
+    // Retry until the cluster can issue pseudonymous TURN user names.
     let ice_server = support::eventually(20, || {
         servers(&key).pop().filter(|ice_server| !ice_server["username"].is_null()).ok_or(())
     });

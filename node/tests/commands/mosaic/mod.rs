@@ -1,4 +1,6 @@
-//! Records of Mosaic on a cluster of real processes: published at one node, read at the others once it is dead.
+//! End-to-end tests of the Mosaic frontend.
+//!
+//! Records that are published on one node must be readable on the others after that node crashes.
 
 mod roles;
 mod storage;
@@ -26,7 +28,10 @@ fn record_survives_kill_of_accepting_node() {
         let args = [cluster.to_str().unwrap(), node, action];
         let output =
             interop::run_script("python3", "mosaic.py", "python/aioquic", &args, Path::new(""));
-        assert!(output.is_none_or(|output| output == "passed"), "{action} at {node}");
+        assert!(
+            output.is_none_or(|output| output == "passed"),
+            "{action} should pass on node {node}"
+        );
     };
     run_interop_client("0", "publish");
     let (data, key) = (dir.path().to_str().unwrap(), dir.path().join("key"));
@@ -45,7 +50,7 @@ fn record_survives_kill_of_accepting_node() {
     assert_eq!(replied.0, Some(0), "{replied:?}");
     let page = support::HttpClient::new(&nodes[1].url);
     let page = support::eventually(10, || match page.get(&format!("/mosaic/{record}"), "") {
-        // Those who look for answers hear of one a moment later.
+        // Replies are indexed asynchronously, so the reply appears on the page after a short delay.
         Some((200, page)) if page.to_string().contains("so are we") => Ok(page),
         other => Err(other),
     });
@@ -56,7 +61,7 @@ fn record_survives_kill_of_accepting_node() {
         run_interop_client(node, "read");
     }
     for action in [user.trim(), record] {
-        // The first node does not answer: the next one does.
+        // The first node is down, so the client must fall back to the next node.
         let (code, output, error) = mosaic(&[&["read", action][..], &data_dir_args].concat());
         assert!(code == Some(0) && output.contains("here I am"), "{output}{error}");
     }
@@ -99,7 +104,10 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     std::fs::write(file, &exported).unwrap();
 
     let (code, _, error) = mosaic(source, "remove --all --key-file", &["mistyped"]);
-    assert!(code == Some(3) && error.contains("mistyped"), "nobody new is made: {error}");
+    assert!(
+        code == Some(3) && error.contains("mistyped"),
+        "a missing key file should be an error, not create a new key: {error}"
+    );
     let removed = mosaic(source, "remove --all --key-file", &[key]);
     assert_eq!(removed.0, Some(0), "{removed:?}");
     assert_eq!(read(source).1, "");
@@ -109,7 +117,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert!(code == Some(0) && output.contains("imported 2 records"), "{output}{error}");
     assert_eq!(read(target).1, exported);
 
-    // Whoever knows the user finds them there.
+    // Publish a DHT bootstrap record, so that others can find the user's new server by public key.
     let (code, _, error) = mosaic(source, "bootstrap --key-file", &[key]);
     assert!(code == Some(8) && error.contains("does not support this request"), "{error}");
     let (code, _, error) = mosaic(target, "bootstrap --key-file", &[key]);
@@ -123,7 +131,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert!(listed.contains(&user) && listed.contains("open to all users"), "{listed}{error}");
 }
 
-/// The key of a cluster, and where its nodes are.
+/// Returns the cluster's Mosaic server key and the Mosaic addresses of its nodes.
 pub(crate) fn server_key_and_addresses(dir: &Path) -> (PublicKey, Vec<SocketAddr>) {
     let cluster = std::fs::read(dir.join("cluster.json")).unwrap();
     let cluster: serde_json::Value = serde_json::from_slice(&cluster).unwrap();
@@ -134,7 +142,8 @@ pub(crate) fn server_key_and_addresses(dir: &Path) -> (PublicKey, Vec<SocketAddr
     (cluster["mosaic_key"].as_str().unwrap().parse().unwrap(), nodes.iter().map(address).collect())
 }
 
-/// Follows a user at a node, until so many records have come; answers when each was made.
+/// Subscribes to a user's records on one node. Returns the sorted timestamps of the first `count`
+/// records.
 async fn subscribe(
     address: SocketAddr,
     server: PublicKey,
@@ -159,7 +168,8 @@ async fn subscribe(
     timestamps
 }
 
-/// Publishes a record until some node says that it is there; answers which, for the next one.
+/// Submits a record to each node in turn, starting at `first`, until one stores it. Returns the
+/// index of that node.
 async fn publish(
     addresses: &[SocketAddr],
     first: usize,
@@ -184,7 +194,7 @@ async fn publish(
             other => panic!("{other:?}"),
         }
     }
-    unreachable!("it tries all nodes again and again")
+    unreachable!("the loop cycles through the nodes forever")
 }
 
 #[test]
@@ -209,7 +219,7 @@ fn subscribers_receive_each_record_once_despite_node_kill() {
         let mut node = 0;
         for seq in 1..=RECORDS {
             if seq == RECORDS / 3 {
-                // Whatever it leads goes to others.
+                // Killing the node forces a failover of the groups that it leads.
                 support::kill(nodes[0].pid);
             }
             let draft = RecordDraft {
@@ -226,7 +236,11 @@ fn subscribers_receive_each_record_once_despite_node_kill() {
         let mut received = Vec::new();
         for subscriber in subscribers {
             let timestamps = tokio::time::timeout(Duration::from_secs(60), subscriber).await;
-            received.push(timestamps.expect("all of them").unwrap());
+            received.push(
+                timestamps
+                    .expect("the subscriber should receive all records before the timeout")
+                    .unwrap(),
+            );
         }
         received
     });

@@ -1,5 +1,7 @@
-//! What Mosaic demands of outbox, inbox and encryption servers (Network Architecture), sentence by sentence, on a cluster of
-//! real processes: one of them is killed between what was accepted and what is served.
+//! Checks each requirement for outbox, inbox and encryption servers in the Mosaic specification
+//! (Network Architecture).
+//!
+//! The test uses real processes and kills a node between submitting the records and reading them.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -16,11 +18,12 @@ use crate::{
 
 const QUERY_ID: [u8; 2] = [1, 0];
 
-/// A node, and who asks there.
+/// A Mosaic client: the node's address, the server key, and an optional key to authenticate with.
 struct Client<'a>(SocketAddr, PublicKey, Option<&'a SecretKey>);
 
 impl Client<'_> {
-    /// What comes back until the server has said all that was there.
+    /// Sends a request and returns all responses up to and including the first that is not a
+    /// record.
     async fn request(&self, message: &MosaicMessage) -> Vec<MosaicMessage> {
         let Self(address, server, identity) = *self;
         let responses = async {
@@ -34,7 +37,9 @@ impl Client<'_> {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), responses).await.expect("an answer")
+        tokio::time::timeout(Duration::from_secs(30), responses)
+            .await
+            .expect("the node should respond within 30 s")
     }
 
     async fn submit(&self, record: &Record) -> ResultCode {
@@ -44,7 +49,8 @@ impl Client<'_> {
         }
     }
 
-    /// The records that come, whichever way one asks for this one: by its names, its author, and whom it notifies.
+    /// Looks up `record` by id, address, author and tags. Returns the record ids that each request
+    /// found.
     async fn lookup_all(&self, record: &Record) -> Vec<Vec<Reference>> {
         let filter = |element| Filter::new(&[element]).unwrap();
         let tags: Vec<u8> = record.tags().flat_map(|tag| tag.bytes().to_vec()).collect();
@@ -140,7 +146,7 @@ fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
         ] {
             assert_eq!(first.submit(record).await, ResultCode::ACCEPTED, "{requirement}");
         }
-        // Tags list them a moment later.
+        // Tags are indexed asynchronously, so wait until queries by tag find the records.
         let user_at_first = Client(addresses[0], server, Some(&user));
         while !user_at_first.always_finds(&reply).await
             || !user_at_first.always_finds(&private).await

@@ -1,4 +1,4 @@
-//! Expiry, the storage alarm and pruning of Mosaic data, on a real node.
+//! Tests expiry, the storage alarm and pruning of Mosaic data on a real node.
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
@@ -11,10 +11,10 @@ use crate::{
     support::{DevCluster, eventually, heliograph, utf8},
 };
 
-/// Far longer than any step takes on a busy machine.
+/// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT_SECONDS: u64 = 120;
 
-/// Sends one submission without a key, and returns its outcome.
+/// Sends one unauthenticated submission and returns its result code.
 fn submit(dir: &Path, message: &MosaicMessage) -> ResultCode {
     let (server, addresses): (_, Vec<SocketAddr>) = server_key_and_addresses(dir);
     let exchange = async {
@@ -140,6 +140,6 @@ fn full_mosaic_disk_share_degrades_status_until_raised() {
     // Each run makes two requests per shard, so together they exceed the admin API's rate limit.
     for _ in 0..15 {
         let output = run(dir, "mosaic usage");
-        assert!(output.contains("Total: 1 item"), "the key schedule is left: {output}");
+        assert!(output.contains("Total: 1 item"), "only the key schedule should remain: {output}");
     }
 }

@@ -1,5 +1,7 @@
-//! What strangers once did to a running cluster, done again to three real nodes: each attack fails, and Alice goes on
-//! writing to Bob over all of them. Crowds, and what they take of a node's memory, are in
+//! Regression tests for attacks that once succeeded, run against three real nodes.
+//!
+//! Each attack must fail, and Alice must still be able to send to Bob through every node. Attacks
+//! that exhaust memory with many clients are in
 //! `chaos-tests/tests/scenarios/resource_exhaustion.rs`.
 
 use std::{
@@ -23,14 +25,15 @@ const REGISTER_PATH: &str = "/api/v1/auth/register";
 const SEND_PATH: &str = "/api/v1/messages/send";
 const ACK_PATH: &str = "/api/v1/messages/acknowledge";
 
-/// What few requests reach. `dev` bounds no sender by itself.
+/// Limits that are low enough to reach with a few requests. By default, `heliograph dev` does not
+/// limit senders.
 const LIMITS: [(&str, &str); 3] = [
     ("HELIOGRAPH_LIMITS__SENDER_SIZE", "1MiB"),
     ("HELIOGRAPH_LIMITS__MAILBOX_MESSAGES", "100"),
     ("HELIOGRAPH_LIMITS__SENDER_SHARE", "10"),
 ];
 
-/// Three nodes, and the API keys of two who were there before the strangers.
+/// Three nodes, and the API keys of two legitimate devices that registered before the attacks.
 struct Fixture {
     nodes: Vec<HttpClient>,
     alice: String,
@@ -39,7 +42,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(nodes: Vec<HttpClient>) -> Self {
-        // Until each node knows that the others can do all that it can.
+        // Wait until every node has enabled all cluster features.
         let scout = nodes[0].register("scout");
         for node in &nodes {
             support::eventually(30, || match node.get("/api/v1/contacts/policy", &scout) {
@@ -63,14 +66,14 @@ impl Fixture {
         self.nodes[index].get(&format!("/api/v1/messages/receive/{device}"), key).unwrap()
     }
 
-    /// What Bob reads of Alice's, in its order.
+    /// Returns Bob's pending messages from Alice, in delivery order.
     fn messages_from_alice(&self) -> Vec<Value> {
         let (_, pending) = self.pending(1, "bob", &self.bob);
         let messages = pending.as_array().unwrap().iter();
         messages.filter(|message| message["sender_id"] == "alice").cloned().collect()
     }
 
-    /// Bob acknowledges what he has of Alice.
+    /// Acknowledges `messages` as Bob.
     fn acknowledge(&self, messages: &[Value]) {
         let ids: Vec<&Value> = messages.iter().map(|message| &message["message_id"]).collect();
         let body = json!({ "message_ids": ids }).to_string();
@@ -78,7 +81,7 @@ impl Fixture {
         assert_eq!(response["acknowledged"], messages.len(), "{response}");
     }
 
-    /// Alice writes through each node, and Bob has all of it.
+    /// Asserts that Alice can send through each node and that Bob receives every message.
     fn assert_delivery_works(&self, after: &str) {
         for index in 0..3 {
             let id = format!("{after}, {index}");
@@ -86,11 +89,11 @@ impl Fixture {
             assert_eq!(sent.0, 202, "{id}: {}", sent.1);
         }
         let received = self.messages_from_alice();
-        assert_eq!(received.len(), 3, "after {after}: {received:?}");
+        assert_eq!(received.len(), 3, "expected 3 messages after {after}: {received:?}");
         self.acknowledge(&received);
     }
 
-    /// No node takes this API key any more, within moments.
+    /// Waits until every node rejects the API key.
     fn wait_for_key_revoked(&self, device: &str, key: &str) {
         for index in 0..3 {
             support::eventually(10, || match self.pending(index, device, key) {
@@ -100,7 +103,7 @@ impl Fixture {
         }
     }
 
-    /// A registration that says this, and the code of its refusal.
+    /// Sends a registration that must be rejected. Returns the HTTP status and the error code.
     fn register_rejected(&self, index: usize, registration: &Value) -> (u16, Value) {
         let response =
             self.nodes[index].post(REGISTER_PATH, "", &registration.to_string()).unwrap();
@@ -124,21 +127,21 @@ fn known_attacks_fail_without_disrupting_delivery() {
         attack(&fixture);
         fixture.assert_delivery_works(name);
     };
-    attack("messages to nobody", flood_unregistered_ids);
-    attack("files to nobody", upload_to_unregistered_id);
-    attack("a flood", flood_mailbox);
-    attack("a registration that was heard", replay_registration);
-    attack("public keys of others", register_with_victim_public_key);
-    attack("what a squatter said", poison_squatted_id);
-    attack("a ninth API key", use_evicted_api_key);
-    attack("half-sent bodies", send_partial_bodies);
-    attack("ids of others' messages", squat_message_ids);
-    attack("ids that look alike", register_confusable_ids);
-    attack("ids that look alike, at once", race_confusable_ids);
+    attack("messages to unregistered ids", flood_unregistered_ids);
+    attack("files to an unregistered id", upload_to_unregistered_id);
+    attack("mailbox flood", flood_mailbox);
+    attack("replayed registration", replay_registration);
+    attack("registration with a victim's key", register_with_victim_public_key);
+    attack("settings on a squatted id", poison_squatted_id);
+    attack("evicted API key", use_evicted_api_key);
+    attack("partial request bodies", send_partial_bodies);
+    attack("squatted message ids", squat_message_ids);
+    attack("confusable ids", register_confusable_ids);
+    attack("concurrent confusable ids", race_confusable_ids);
     attack("calls", send_unsolicited_calls);
 }
 
-/// Has as much as possible wait, as long as possible, for ids that do not exist.
+/// Attack: fills storage with large, long-lived messages to device ids that are not registered.
 fn flood_unregistered_ids(fixture: &Fixture) {
     let hoarder = fixture.nodes[0].register("hoarder");
     let content = "A".repeat(400_000);
@@ -150,8 +153,12 @@ fn flood_unregistered_ids(fixture: &Fixture) {
         (status, response["code"].clone())
     };
     let results = [(); 2].map(|()| send("nobody"));
-    assert_eq!(results[0].0, 202, "there is room for who is about to register");
-    assert_eq!(results[1], (429, json!("mailbox_full")), "one sender gets only its share");
+    assert_eq!(results[0].0, 202, "the first message to an unregistered id should be accepted");
+    assert_eq!(
+        results[1],
+        (429, json!("mailbox_full")),
+        "a sender should be limited to its share of the mailbox"
+    );
     let mut others = 0;
     support::eventually(20, || {
         others += 1;
@@ -162,7 +169,8 @@ fn flood_unregistered_ids(fixture: &Fixture) {
     });
 }
 
-/// Has files wait for an id that nobody registered, each of which would fit by itself.
+/// Attack: uploads files to an unregistered id. Each file fits the quota, but together they exceed
+/// it.
 fn upload_to_unregistered_id(fixture: &Fixture) {
     let key = fixture.nodes[0].register("uploader");
     let send = |(index, node): (usize, &HttpClient)| {
@@ -177,16 +185,19 @@ fn upload_to_unregistered_id(fixture: &Fixture) {
     assert_eq!(error_codes, [Value::Null, Value::Null, json!("mailbox_full")]);
 }
 
-/// Fills Bob's mailbox, so that nothing of anybody else gets in.
+/// Attack: fills Bob's mailbox to block messages from other senders.
 fn flood_mailbox(fixture: &Fixture) {
     let flooder = fixture.nodes[1].register("flood");
     let mut responses = (0..20)
         .map(|number| fixture.send(number, &flooder, ["bob", &format!("junk {number}"), "AAAA"]));
-    let rejected = responses.find(|(status, _)| *status != 202).expect("a tenth of 100 is less");
+    let rejected = responses
+        .find(|(status, _)| *status != 202)
+        .expect("20 messages exceed the sender's 10% share of 100");
     assert_eq!((rejected.0, &rejected.1["code"]), (429, &json!("mailbox_full")));
 }
 
-/// Repeats what a device signed, here and for another gateway, to take it over.
+/// Attack: takes over a device by replaying its signed registration, or a signature that it made
+/// for another gateway.
 fn replay_registration(fixture: &Fixture) {
     let key = DeviceKey::from_secret(&[7; 32]);
     let challenge = |index: usize| {
@@ -206,10 +217,15 @@ fn replay_registration(fixture: &Fixture) {
     assert_eq!(status, 200, "{registered}");
     let invalid = (401, json!("signature_invalid"));
     (0..3).for_each(|index| {
-        assert_eq!(fixture.register_rejected(index, &captured), invalid, "it works once")
+        assert_eq!(
+            fixture.register_rejected(index, &captured),
+            invalid,
+            "a signed challenge should be valid only once"
+        )
     });
 
-    // Another gateway has her sign in its own name what this one asked for.
+    // A malicious gateway relays this gateway's challenge, and the device signs it with the
+    // malicious gateway's name.
     let issued = challenge(2);
     let (gateway_name, rest) = issued["text"].as_str().unwrap().split_once('\n').unwrap();
     let for_other_gateway = signed(&format!("relay.example.net\n{rest}"), &issued);
@@ -218,13 +234,14 @@ fn replay_registration(fixture: &Fixture) {
     assert_eq!(
         fixture.nodes[2].post(REGISTER_PATH, "", &for_this_gateway).unwrap().0,
         200,
-        "the name is all"
+        "the same challenge should be accepted with the correct gateway name"
     );
     let first = registered["api_key"].as_str().unwrap();
     assert_eq!(fixture.pending(0, "dora", first).0, 200);
 }
 
-/// Sends public keys, which everybody may know, to get at what waits for their owners.
+/// Attack: registers with a victim's public key, which is not secret, to read the victim's
+/// messages.
 fn register_with_victim_public_key(fixture: &Fixture) {
     let bob_registration = json!({"device_id": "bob", "public_key": PUBLIC_KEY});
     (0..3).for_each(|index| {
@@ -234,7 +251,7 @@ fn register_with_victim_public_key(fixture: &Fixture) {
         )
     });
 
-    // Before the owner comes; she has it back by what only she can do.
+    // The attacker registers first. The owner then reclaims the id with a signed registration.
     let key = DeviceKey::from_secret(&[8; 32]);
     let carol_registration =
         json!({"device_id": "carol", "public_key": STANDARD.encode(key.public_key())});
@@ -249,7 +266,8 @@ fn register_with_victim_public_key(fixture: &Fixture) {
     assert_eq!(fixture.pending(2, "carol", carol.expose()).0, 200);
 }
 
-/// Takes an id first, and has it refuse Alice and wake the stranger. None of it is left once its owner has come.
+/// Attack: registers an id before its owner, blocks Alice, and sets the attacker's push endpoint.
+/// The owner's signed registration must clear these settings.
 fn poison_squatted_id(fixture: &Fixture) {
     let key = DeviceKey::from_secret(&[9; 32]);
     let dave_registration =
@@ -257,7 +275,7 @@ fn poison_squatted_id(fixture: &Fixture) {
     let (_, squatted) =
         fixture.nodes[0].post(REGISTER_PATH, "", &dave_registration.to_string()).unwrap();
     let squatted = squatted["api_key"].as_str().unwrap();
-    // Of RFC 8291, appendix A.
+    // The push keys are the examples from RFC 8291, appendix A.
     let push = json!({
         "endpoint": "https://push.invalid/stranger", "auth": "BTBZMqHH6r4Tts7J_aSIgg",
         "p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
@@ -286,7 +304,7 @@ fn poison_squatted_id(fixture: &Fixture) {
     assert_eq!(endpoint(dave.expose()), Value::Null);
     assert_eq!(fixture.send(1, &fixture.alice, ["dave", "after", "AAAA"]).0, 202);
 
-    // Who signs later and shows the API key is the one who said it.
+    // The settings are kept if the signed registration presents the API key that made them.
     let fred_registration =
         json!({"device_id": "fred", "public_key": STANDARD.encode(key.public_key())});
     let (_, own_key) =
@@ -301,7 +319,8 @@ fn poison_squatted_id(fixture: &Fixture) {
     assert_eq!(fixture.send(1, &fixture.alice, ["fred", "still", "AAAA"]).0, 403);
 }
 
-/// Goes on using a stolen API key that its owner's later ones have pushed out, at nodes that remember it.
+/// Attack: keeps using a stolen API key on nodes that have cached it, after newer keys have evicted
+/// it.
 fn use_evicted_api_key(fixture: &Fixture) {
     let stolen = fixture.nodes[0].register("erin");
     (0..3).for_each(|index| assert_eq!(fixture.pending(index, "erin", &stolen).0, 200));
@@ -313,10 +332,15 @@ fn use_evicted_api_key(fixture: &Fixture) {
         response["api_key"].as_str().unwrap().to_owned()
     });
     fixture.wait_for_key_revoked("erin", &stolen);
-    assert_eq!(fixture.pending(0, "erin", &keys[0]).0, 200, "the eight last ones count");
+    assert_eq!(
+        fixture.pending(0, "erin", &keys[0]).0,
+        200,
+        "the 8 most recent API keys should remain valid"
+    );
 }
 
-/// Begins large bodies without any key, for nodes to keep until the rest comes: they refuse them unread.
+/// Attack: starts large unauthenticated requests so that nodes buffer the bodies. Nodes must reject
+/// these requests without reading the body.
 fn send_partial_bodies(fixture: &Fixture) {
     for (path, status_line) in [(SEND_PATH, "HTTP/1.1 401"), (REGISTER_PATH, "HTTP/1.1 413")] {
         for node in &fixture.nodes {
@@ -335,7 +359,7 @@ fn send_partial_bodies(fixture: &Fixture) {
     }
 }
 
-/// Uses the ids that Alice's messages will have, so that hers are held back, and all that is behind them.
+/// Attack: uses the message ids that Alice will use, to block her message and all later ones.
 fn squat_message_ids(fixture: &Fixture) {
     let squatter = fixture.nodes[0].register("squatter");
     assert_eq!(fixture.send(0, &squatter, ["bob", "next", "AAAA"]).0, 202);
@@ -349,14 +373,20 @@ fn squat_message_ids(fixture: &Fixture) {
         (2, &json!("behind it")),
         "{received:?}"
     );
-    assert_ne!(received[0]["message_id"], "next", "Bob can tell it from the other one");
+    assert_ne!(
+        received[0]["message_id"], "next",
+        "Alice's message should get an id that differs from the attacker's"
+    );
     fixture.acknowledge(&received);
     let (_, pending) = fixture.pending(0, "bob", &fixture.bob);
     let is_squatted = |message: &Value| message["message_id"] == "next";
-    assert!(pending.as_array().unwrap().iter().any(is_squatted), "that one is not acknowledged");
+    assert!(
+        pending.as_array().unwrap().iter().any(is_squatted),
+        "the attacker's message should still be pending"
+    );
 }
 
-/// Registers ids that people read as Alice's; the first begins with a Cyrillic letter.
+/// Attack: registers device ids that look like `alice`. The first starts with a Cyrillic letter.
 fn register_confusable_ids(fixture: &Fixture) {
     for (index, confusable) in ["\u{430}lice", "A1ice"].into_iter().enumerate() {
         let body = json!({"device_id": confusable, "public_key": PUBLIC_KEY}).to_string();
@@ -366,7 +396,7 @@ fn register_confusable_ids(fixture: &Fixture) {
     }
 }
 
-/// Registers them at the same moment, each at another node.
+/// Attack: registers confusable device ids concurrently, each on a different node.
 fn race_confusable_ids(fixture: &Fixture) {
     for round in 2..6 {
         let mut statuses = std::thread::scope(|scope| {
@@ -385,7 +415,8 @@ fn race_confusable_ids(fixture: &Fixture) {
     }
 }
 
-/// Calls those who never asked for it, and listens for who is there.
+/// Attack: calls devices that have not approved the caller, and uses calls to detect which devices
+/// are online.
 fn send_unsolicited_calls(fixture: &Fixture) {
     let [attacker, friend] = ["stranger", "friend"].map(|name| fixture.nodes[0].register(name));
     let id = |name: &str| DeviceId::new(name).unwrap();
@@ -400,13 +431,14 @@ fn send_unsolicited_calls(fixture: &Fixture) {
         let (attacker, mut attacker_events) =
             fixture.client(0, &attacker).connect(AckMode::Explicit).await.unwrap();
 
-        // Until it is known where Bob is.
+        // Repeat the call frame until Alice's node knows which node Bob is connected to.
         send_call_frame(&alice, &id("bob"), "hello").await;
         while timeout(Duration::from_millis(100), next_call_frame(&mut bob_events)).await.is_err() {
             send_call_frame(&alice, &id("bob"), "hello").await;
         }
         send_call_frame(&attacker, &id("bob"), "it is me").await;
-        // Which is answered after the call is judged.
+        // The node processes frames in order, so the response to this message proves that the call
+        // frame was processed.
         let rejected = attacker.send(&OutgoingMessage::new(id("bob"), "x")).await.unwrap_err();
         assert!(rejected.to_string().contains("not_accepted"), "{rejected}");
         send_call_frame(&alice, &id("bob"), "goodbye").await;
@@ -418,7 +450,8 @@ fn send_unsolicited_calls(fixture: &Fixture) {
             assert_eq!(data, "hello");
         }
 
-        // Nobody listens to either of the next two, and only a friend is told so.
+        // Both `scout` and `friend` are offline. Only `friend` approves the caller, so only that
+        // call may report the recipient as unavailable.
         send_call_frame(&attacker, &id("scout"), "are you there?").await;
         attacker.send(&OutgoingMessage::new(id("scout"), "x")).await.unwrap();
         fixture.client(1, &friend).set_contact(&id("stranger"), approved).await.unwrap();
@@ -432,12 +465,14 @@ async fn send_call_frame(from: &MessageSender, to: &DeviceId, data: &str) {
     from.send_ephemeral(EphemeralKind::Video, to, fields).await.unwrap();
 }
 
-/// What the next live frame says.
+/// Returns the `data` field of the next ephemeral frame.
 async fn next_call_frame(events: &mut EventStream) -> Value {
     loop {
-        match events.next().await.expect("the connection lives") {
+        match events.next().await.expect("the connection should stay open") {
             ClientEvent::Ephemeral(frame) => return frame["data"].clone(),
-            ClientEvent::Closed(code) => panic!("closed with {code:?}"),
+            ClientEvent::Closed(code) => {
+                panic!("connection closed unexpectedly with code {code:?}")
+            }
             _ => {}
         }
     }
@@ -445,5 +480,7 @@ async fn next_call_frame(events: &mut EventStream) -> Value {
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(Duration::from_secs(60), future).await.expect("in time") })
+    runtime.block_on(async {
+        timeout(Duration::from_secs(60), future).await.expect("should finish within 60 s")
+    })
 }

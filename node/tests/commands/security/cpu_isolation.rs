@@ -1,4 +1,4 @@
-//! MOSA stays responsive while a client of another frontend uses as much CPU as it can.
+//! Checks that MOSA stays responsive while a client of another frontend uses as much CPU as it can.
 //!
 //! The node has one worker thread, so every frontend competes for it. Latency under attack is
 //! compared with that of an idle node. Requests alternate between the two nodes, so other load on
@@ -27,7 +27,8 @@ use crate::support::{self, HttpClient, TestProcess, eventually};
 const SAMPLES: usize = 41;
 /// The median latency under attack may be this many times that of the idle node.
 const MAX_SLOWDOWN: u32 = 10;
-/// A lower baseline is rounded up to this, because one scheduler time slice can take longer.
+/// Lower bound for the baseline latency, because a single scheduler time slice can exceed a smaller
+/// baseline.
 const MIN_BASELINE: Duration = Duration::from_millis(5);
 /// Connections that the attacker opens for each kind of flood.
 const CONNECTIONS: u8 = 10;
@@ -85,7 +86,7 @@ impl SingleThreadNode {
         let idle = Self::start();
         let runtime = Runtime::new().unwrap();
         let attack = async { tokio::time::timeout(Duration::from_secs(120), attack).await };
-        runtime.block_on(attack).expect("the attack starts");
+        runtime.block_on(attack).expect("the attack should start within 120 s");
         let throttled_before = self.throttled_count(frontend);
         let samples = (0..SAMPLES).map(|_| (self.latency(), idle.latency()));
         let (mut attacked, mut baseline): (Vec<_>, Vec<_>) = samples.unzip();
@@ -93,7 +94,10 @@ impl SingleThreadNode {
         baseline.sort();
         let (attacked, baseline) = (attacked[SAMPLES / 2], baseline[SAMPLES / 2]);
         eprintln!("{frontend}: median of {attacked:?} under attack, {baseline:?} when idle");
-        assert!(attacked <= baseline.max(MIN_BASELINE) * MAX_SLOWDOWN, "MOSA has slowed down");
+        assert!(
+            attacked <= baseline.max(MIN_BASELINE) * MAX_SLOWDOWN,
+            "MOSA latency under attack exceeds the allowed slowdown"
+        );
         let was_throttled = self.throttled_count(frontend) > throttled_before;
         assert!(was_throttled, "the attack did not reach the CPU limit");
     }

@@ -1,5 +1,7 @@
-//! The proof of forgetting, on a real node: whoever copied the whole disk before a message was
-//! acknowledged can read it with the keys of that time, and not with those that are left.
+//! Tests crypto-shredding on a real node.
+//!
+//! An attacker copies the whole disk before a message is acknowledged. The copy must be readable
+//! with the storage keys from that time, but not with the keys that remain after rotation.
 
 use std::{
     fs,
@@ -17,12 +19,13 @@ use rustix::process::Signal;
 
 use crate::support;
 
-/// Short enough for a test, long enough to send and copy within one.
+/// Key rotation interval: short enough for a test, but long enough to send messages and copy the
+/// disk between rotations.
 const KEY_ROTATION_INTERVAL: &str = "6s";
-/// In each body, and nowhere else.
+/// A unique string that appears in every message body and nowhere else.
 const CANARY: &str = "0f1e2d3c-only-the-recipient-may-read-this";
 
-/// A node of its own, on loopback. Dropping it kills it.
+/// A single node on loopback. The process is killed on drop.
 struct SingleNode {
     child: Child,
     url: String,
@@ -34,7 +37,7 @@ impl Drop for SingleNode {
         if std::thread::panicking() {
             eprintln!("{}", self.log());
         }
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -95,7 +98,7 @@ impl SingleNode {
             .collect()
     }
 
-    /// The data directory as a thief's copy has it: of one moment.
+    /// Copies the data directory while the process is paused, so that the copy is consistent.
     fn copy_to(&self, to: &Path) {
         support::signal(self.child.id(), Signal::STOP);
         copy_dir(&self.data_dir(), to);
@@ -103,7 +106,7 @@ impl SingleNode {
     }
 }
 
-/// A message's body.
+/// Returns a message body that contains the canary and `number`.
 fn message_body(number: usize) -> String {
     format!("{CANARY} {number};")
 }
@@ -124,16 +127,16 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Whether the mark stands in any file, as it is or in base64.
+/// Returns `true` if any file under `dir` contains the canary as plain text or Base64.
 fn contains_plaintext(dir: &Path) -> bool {
-    // The same in any of the three alignments base64 can have.
+    // These are parts of the canary in each of the three Base64 alignments.
     let base64 = ["MGYxZTJkM2Mtb25s", "MWUyZDNjLW9ubHkt", "ZjFlMmQzYy1vbmx5"];
     file_names(dir).into_iter().any(|name| {
         let path = dir.join(name);
         if path.is_dir() {
             return contains_plaintext(&path);
         }
-        // A file may go between the list and the look.
+        // The file may have been deleted since the directory was listed.
         let bytes = fs::read(&path).unwrap_or_default();
         contains(&bytes, CANARY) || base64.iter().any(|part| contains(&bytes, part))
     })
@@ -143,16 +146,18 @@ fn contains(bytes: &[u8], needle: &str) -> bool {
     bytes.windows(needle.len()).any(|window| window == needle.as_bytes())
 }
 
-/// What a thief has: a copy of the data, and keys.
+/// An attacker's copy of a node's data directory.
 struct DiskCopy {
     data_dir: PathBuf,
-    /// The rows there are, by their keys: those are not sealed.
+    /// The keys of all rows in the state store. Row keys are not encrypted.
     row_keys: Vec<Bytes>,
 }
 
 impl DiskCopy {
-    /// In how many places of log, rows and snapshots `text` can be read with the keys in `keys`.
-    /// Works on copies: opening repairs.
+    /// Counts the log entries, rows and snapshots in which `needle` is readable with the keys in
+    /// `keys`.
+    ///
+    /// Works on a temporary copy, because opening a store may repair and so modify it.
     fn count_readable(&mut self, needle: &str, keys: &Path) -> [usize; 3] {
         let scratch = tempfile::tempdir().unwrap();
         let (dir, key_dir) = (scratch.path().join("data"), scratch.path().join("some-keys"));
@@ -167,7 +172,8 @@ impl DiskCopy {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let entries = log.groups().into_iter().flat_map(|group| {
             let first = log.group(group).purged.map_or(0, |purged| purged.index + 1);
-            // What is damaged, or sealed with a key that is missing, answers so.
+            // The read fails if an entry is corrupt or its key is missing. Count such entries as
+            // unreadable.
             runtime.block_on(log.read(group, first..u64::MAX, 1 << 30)).unwrap_or_default()
         });
         let in_log = entries.filter(|entry| has_needle(&entry.payload)).count();
@@ -190,11 +196,12 @@ impl DiskCopy {
 #[test]
 fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     let node = SingleNode::start();
-    // Registers both, so that the messages have somewhere to wait.
+    // `receive` registers both recipients, which creates their mailboxes.
     assert_eq!(node.receive("bob", &[]) + node.receive("carol", &[]), 0);
     (0..3).for_each(|number| node.send("bob", number));
     node.send("carol", 5);
-    // A rotation brings them from the log into rows and snapshots, under its key.
+    // A key rotation moves the messages from the log into rows and snapshots, encrypted with the
+    // new key.
     let before = node.key_files();
     support::eventually(120, || {
         let current = node.key_files();
@@ -210,46 +217,53 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     let old_keys = stolen.join("keys");
     let old_key_files = [file_names(&old_keys), node.key_files()].concat();
 
-    // Never legible, and in the end the keys of then are gone.
+    // Wait until the old keys are destroyed, and check that no plaintext reaches the disk in the
+    // meantime.
     support::eventually(120, || {
-        assert!(!contains_plaintext(&node.data_dir()), "a body stands on the disk as it is");
+        assert!(!contains_plaintext(&node.data_dir()), "a message body is stored unencrypted");
         let remaining = node.key_files();
         let is_destroyed = old_key_files.iter().all(|key| !remaining.contains(key));
         if is_destroyed { Ok(()) } else { Err(remaining) }
     });
     let elapsed = acked_at.elapsed();
-    eprintln!("key epoch {KEY_ROTATION_INTERVAL}: forgotten {elapsed:?} after the acknowledgement");
+    eprintln!(
+        "keys destroyed {elapsed:?} after the acknowledgment (rotation interval \
+         {KEY_ROTATION_INTERVAL})"
+    );
 
     let live = copies.path().join("live");
     node.copy_to(&live);
     let remaining_keys = live.join("keys");
-    assert!(!contains_plaintext(&stolen), "the copy is sealed");
+    assert!(!contains_plaintext(&stolen), "the copied disk should contain no plaintext");
     let mut stolen = DiskCopy { data_dir: stolen, row_keys: Vec::new() };
     let with_old_keys = stolen.count_readable(CANARY, &old_keys);
     assert!(
         with_old_keys.iter().all(|count| *count > 0),
-        "with the keys of then: {with_old_keys:?}"
+        "the old keys should decrypt the log, rows and snapshots: {with_old_keys:?}"
     );
     assert_eq!(
         stolen.count_readable(CANARY, &remaining_keys),
         [0; 3],
-        "with the keys that are left"
+        "the remaining keys should not decrypt any message in the old copy"
     );
-    // Nor was it carried on under the keys that are left; what is unread was.
+    // Only the unacknowledged message may have been re-encrypted with the remaining keys.
     let mut live = DiskCopy { data_dir: live, row_keys: Vec::new() };
     for number in 0..5 {
         assert_eq!(
             live.count_readable(&message_body(number), &remaining_keys),
             [0; 3],
-            "message {number}"
+            "acknowledged message {number} should be unreadable"
         );
     }
-    assert!(live.count_readable(&message_body(5), &remaining_keys)[1] > 0, "carol's message waits");
+    assert!(
+        live.count_readable(&message_body(5), &remaining_keys)[1] > 0,
+        "carol's pending message should be readable"
+    );
     assert_eq!(node.receive("carol", &["--ack"]), 1);
     assert_eq!(node.receive("bob", &[]), 0);
 }
 
-#[expect(clippy::disallowed_methods, reason = "measures a process from outside")]
+#[expect(clippy::disallowed_methods, reason = "measures the real time that another process takes")]
 fn now() -> Instant {
     Instant::now()
 }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Security tests: known attacks, CPU isolation between frontends, and crypto-shredding.
 
 mod attacks;
 mod cpu_isolation;

@@ -1,5 +1,5 @@
-//! Real processes: a cluster under traffic is copied, and new clusters of other sizes are made of the
-//! copy.
+//! Tests backup and restore with real processes, including backups under load and restores to
+//! clusters of other sizes.
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +21,10 @@ use crate::{
 use serde_json::Value;
 
 const RECIPIENTS: [&str; 4] = ["bob", "carol", "dave", "erin"];
-/// Messages that wait before the backup begins.
+/// Number of messages to send before the backup starts.
 const MESSAGES_BEFORE_BACKUP: usize = 40;
 
-/// The devices of a cluster, by their keys.
+/// The API keys of the sender and the recipients.
 struct Devices {
     alice: String,
     recipients: Vec<(&'static str, String)>,
@@ -37,19 +37,20 @@ impl Devices {
     }
 }
 
-/// What a message says, in Base64, by its id: some of it is too large for a row.
+/// Returns the Base64 content for a message id. Ids that end in 0 get content that is too large for
+/// a row.
 fn content(id: &str) -> String {
     if id.ends_with('0') { "aGVsbG8h".repeat(12_000) } else { "aGVsbG8=".to_owned() }
 }
 
-/// Sends message `number` until it is accepted, or `None` where it is not.
+/// Sends a message once. Returns `None` if the message is not accepted.
 fn send(node: &HttpClient, key: &str, to: &str, id: &str) -> Option<()> {
     let content = content(id);
     let body = format!(r#"{{"recipient_id":"{to}","content":"{content}","message_id":"{id}"}}"#);
     matches!(node.post("/api/v1/messages/send", key, &body)?.0, 200..=202).then_some(())
 }
 
-/// All that waits for a device: id and number.
+/// Returns the id and sequence number of each of a device's pending messages.
 fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)> {
     let mut messages: Vec<(String, u64)> = Vec::new();
     loop {
@@ -66,15 +67,15 @@ fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)>
         }
         let item = |message: &Value| {
             let id = message["message_id"].as_str().unwrap().to_owned();
-            assert!(message["content"] == content(&id), "{id} says something else");
+            assert!(message["content"] == content(&id), "message {id} has the wrong content");
             (id, message["seq"].as_u64().unwrap())
         };
         messages.extend(page.iter().map(item));
     }
 }
 
-/// Sends to all recipients in turn, one message after the other, until told to end; answers what was
-/// accepted.
+/// Starts a thread that sends to each recipient in turn until `stop` is set. The thread returns the
+/// recipient index and id of every accepted message.
 fn spawn_sender(
     url: &str,
     key: &str,
@@ -110,8 +111,8 @@ fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
     parse_json(&heliograph(&args))
 }
 
-/// A cluster of `nodes` out of the backup: it is formed empty, for its configuration, and its data is
-/// replaced.
+/// Restores a backup to a new cluster of `nodes` nodes. An empty cluster runs first to generate the
+/// configuration, and its data is then replaced.
 fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
     let mut dev = DevCluster::start(dir, nodes);
     let initial_nodes = dev.wait_until_ready();
@@ -122,12 +123,12 @@ fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevClus
         let args = ["restore", "--from", from, "--keys", keys, "--config", config];
         heliograph(&[&args[..], &["--output", "json"]].concat())
     };
-    // Not into data that somebody may need.
+    // `restore` must not overwrite a data directory that already has data.
     let rejected = run_restore(keys, &initial_nodes[0].config);
     assert_eq!(rejected.status.code(), Some(4));
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(stderr.contains("already contains a node's data"), "{stderr}");
-    // Nor without the keys.
+    // `restore` must fail without the backup's keys.
     let empty = dir.join("no-keys");
     fs::create_dir(&empty).unwrap();
     let rejected = run_restore(empty.to_str().unwrap(), &initial_nodes[0].config);
@@ -152,7 +153,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     let devices = Devices::register(&node);
     let bob = &devices.recipients[0].1;
 
-    // Some wait, some are acknowledged, others come all the time.
+    // The backup must handle pending messages, acknowledged messages and concurrent sends.
     let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let sender = spawn_sender(&nodes[0].url, &devices.alice, &stop, &count);
     eventually(120, || match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
@@ -182,13 +183,16 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     eprintln!(
-        "{before} accepted before the backup, {after} when it ended, {} in all",
+        "accepted messages: {before} before the backup, {after} at its end, {} in total",
         accepted.len()
     );
 
     assert_eq!(manifest["shards"], support::SHARDS);
     let backed_up = manifest["total"]["messages"].as_u64().unwrap() as usize;
-    assert!((before - 1..=after).contains(&backed_up), "{backed_up} of {before} to {after}");
+    assert!(
+        (before - 1..=after).contains(&backed_up),
+        "expected {before} to {after} messages in the backup, found {backed_up}"
+    );
     assert_eq!(manifest["total"]["devices"], 5);
 
     for size in [1, 5] {
@@ -204,24 +208,37 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         for (name, key) in &devices.recipients {
             found.extend(fetch_pending(&node, name, key).into_iter().map(|(id, _)| id));
         }
-        assert_eq!(found.len(), backed_up, "{size} nodes hold what the manifest counts");
+        assert_eq!(
+            found.len(),
+            backed_up,
+            "the restored {size}-node cluster should hold the manifest's message count"
+        );
         for (_, id) in &accepted[..before] {
             let is_restored = found.contains(id);
-            assert_eq!(is_restored, *id != acknowledged_before, "{id} in {size} nodes");
+            assert_eq!(
+                is_restored,
+                *id != acknowledged_before,
+                "message {id} should be restored to the {size}-node cluster unless it was \
+                 acknowledged"
+            );
         }
-        // It was acknowledged, and comes again: the backup cannot know.
+        // A message that was acknowledged after the backup is delivered again.
         assert!(found.contains(&acknowledged_after));
-        // What is sent now gets numbers that the old cluster gave to nothing.
+        // New messages get sequence numbers that the old cluster never used.
         eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
         let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
         assert_eq!(id, "new");
-        assert!(seq > 1 << 32 && old_max_seq < 1 << 32, "{seq} and {old_max_seq}");
+        assert!(
+            seq > 1 << 32 && old_max_seq < 1 << 32,
+            "new sequence number {seq} should be above 2^32, and old maximum {old_max_seq} \
+             below it"
+        );
         dev.interrupt();
         assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     }
 }
 
-/// An object store; it ends with its input.
+/// An S3-compatible test server. The process exits when its standard input closes.
 struct ObjectStore {
     _process: Child,
     url: String,
@@ -231,7 +248,7 @@ impl ObjectStore {
     fn start(dir: &Path) -> Option<Self> {
         let packages = interop::packages_dir().join("node_modules");
         if !support::is_installed("node") || !packages.join("s3rver").exists() {
-            eprintln!("skipped: node with s3rver is not there");
+            eprintln!("skipped: Node.js or s3rver is not installed");
             return None;
         }
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/s3_server.js");
@@ -272,7 +289,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
     let rejected = store.run("somebody", &with_keys);
     assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
-    // `m10` is too large for a row.
+    // Message `m10` is too large for a row, so the backup includes a blob.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
         eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
         let output = store.run("S3RVER", &with_keys);
@@ -286,7 +303,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
             "{output:?}"
         );
     }
-    // All nodes know, for who watches them.
+    // Nodes export the time of the last backup as a metric.
     eventually(20, || {
         let (_, metrics) = node.get("/metrics", "").ok_or(None)?;
         let line = metrics
@@ -300,7 +317,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     dev.interrupt();
     dev.wait_for_exit();
 
-    // Whoever names the folder hears what is in it; the oldest one went, and the keys of all that are gone.
+    // Restoring from the prefix fails and lists the available backups. The oldest backup has been
+    // deleted, and the keys of deleted backups are removed too.
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
@@ -315,7 +333,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     let names: Vec<_> = names.trim().split(", ").collect();
     assert_eq!(names.len(), 2, "{names:?}");
     let newest = names[1];
-    // Who can write there, and has no keys, makes no other one of it.
+    // An attacker who can write to the bucket but has no keys cannot modify a backup undetected.
     let object = format!("store/backups/heliograph/{}/manifest.json._S3rver_object", names[0]);
     let manifest = fs::read_to_string(dir.path().join(&object)).unwrap();
     fs::write(dir.path().join(&object), manifest.replace("\"messages\": 2", "\"messages\": 0"))
@@ -340,12 +358,13 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     assert!(fs::read_dir(&keys).unwrap().count() <= 3);
 }
 
-/// Set to a release, its backup is written anew instead of being read.
+/// Environment variable that names a release. If it is set, the test writes that release's backup
+/// fixture instead of reading the fixtures.
 const WRITE_FIXTURES_ENV: &str = "HELIOGRAPH_WRITE_FIXTURES";
-/// Beside a kept backup: the API key of a device that is in it.
+/// Name of the file, next to a backup fixture, that holds Bob's API key.
 const BOB_API_KEY_FILE: &str = "backup-bob.api-key";
 
-/// Keeps a backup of today: two devices, and two messages that wait.
+/// Writes a backup fixture in the current format, with two devices and two pending messages.
 fn write_fixture(release: &Path) {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
@@ -361,7 +380,8 @@ fn write_fixture(release: &Path) {
     fs::write(release.join(BOB_API_KEY_FILE), bob).unwrap();
 }
 
-/// Each release's backup stays readable, and a node lives on it. Its messages have expired some day.
+/// A backup from every past release must restore to a working node. The test does not read the
+/// restored messages, because they eventually expire.
 #[test]
 fn backups_of_past_releases_are_restored_and_served() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");

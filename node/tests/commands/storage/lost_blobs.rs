@@ -1,4 +1,4 @@
-//! Blob files are deleted under running nodes: first one copy at a time, then every copy.
+//! Tests deleting blob files while nodes are running: first one replica's copy, then every copy.
 
 use std::{
     fs,
@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use crate::support::{self, DevCluster, DevNode, HttpClient, eventually, heliograph, utf8};
 
-/// Far longer than any step takes, even on a busy machine.
+/// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT_SECONDS: u64 = 120;
 
-/// Lists the stored pieces of a node.
+/// Lists a node's blob chunk files.
 fn chunk_files(node: &DevNode) -> Vec<PathBuf> {
     let groups = fs::read_dir(Path::new(&node.data_dir).join("blobs")).into_iter().flatten();
     let groups = groups.map(|group| group.unwrap().path()).filter(|path| !path.ends_with("new"));
@@ -24,7 +24,9 @@ fn chunk_files(node: &DevNode) -> Vec<PathBuf> {
 
 fn wait_for_chunks(node: &DevNode, count: usize) {
     eventually(TIMEOUT_SECONDS, || {
-        Some(chunk_files(node)).filter(|found| found.len() >= count).ok_or("too few")
+        Some(chunk_files(node))
+            .filter(|found| found.len() >= count)
+            .ok_or("the node has too few chunk files")
     });
 }
 
@@ -78,12 +80,14 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let file_id = sent["file_id"].as_str().unwrap();
     nodes.iter().for_each(|node| wait_for_chunks(node, 4));
 
-    // No client reads meanwhile, and the whole directory is gone.
+    // Delete one node's whole blob directory. The node must repair it without any client reading
+    // the blobs.
     fs::remove_dir_all(Path::new(&nodes[0].data_dir).join("blobs")).unwrap();
     wait_for_chunks(&nodes[0], 4);
     wait_for_status(dir.path(), ": healthy, ");
 
-    // Both messages and the second piece of the file are lost. The nodes must not repair meanwhile.
+    // Delete every copy of both messages and of the file's second chunk. Pause the nodes so that
+    // they cannot repair in between.
     nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::STOP));
     for chunk in nodes.iter().flat_map(chunk_files) {
         if fs::metadata(&chunk).unwrap().len() < 1 << 20 {
@@ -108,7 +112,7 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let frame = BufReader::new(follower.0.stdout.take().unwrap()).lines().next().unwrap();
     assert_lost(&serde_json::from_str(&frame.unwrap()).unwrap());
 
-    // The first download breaks off at the lost piece, and a retry gets the reason.
+    // The first download stops at the lost chunk, and a retry returns the reason.
     let path = format!("/api/v1/files/{file_id}");
     let mut body = Vec::new();
     let _ = http.download(&path, &alice, None).read_to_end(&mut body);
@@ -125,7 +129,8 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     accept_loss_and_restore(dir.path(), dev, &http, &bob);
 }
 
-/// Backups fail until the operator accepts the loss, and Bob is still told afterwards.
+/// Checks that backups fail until the operator accepts the loss, and that Bob still sees the
+/// message as lost afterward.
 fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
     let backup_paths =
         |name: &str| ["", "-keys"].map(|suffix| format!("{}/{name}{suffix}", dir.display()));
@@ -146,7 +151,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     assert!(succeeded.status.success(), "{succeeded:?}");
     drop(dev);
 
-    // A cluster that is restored from that backup still tells the recipient.
+    // A cluster that is restored from the backup still reports the lost content to the recipient.
     let restored = tempfile::tempdir().unwrap();
     support::init_tls(restored.path());
     let address = format!("127.0.0.1:{}", support::free_port());

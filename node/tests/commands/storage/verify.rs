@@ -1,4 +1,4 @@
-//! `heliograph verify` on the data of a real node, sound and damaged.
+//! Tests `heliograph verify` on intact and corrupt data from a real node.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ fn verify(dir: &Path, args: &[&str]) -> Output {
     support::heliograph(&full_args)
 }
 
-/// All files below `dir` and what is in them.
+/// Returns the path and content of every file under `dir`.
 fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -36,7 +36,7 @@ fn flip_bit(path: &Path, offset: usize) {
     fs::write(path, content).unwrap();
 }
 
-/// A directory of a node that was stopped cleanly after some messages.
+/// Runs a node, sends messages, stops the node cleanly, and returns its data directory.
 fn create_stopped_node(dir: &Path) -> PathBuf {
     let mut dev = DevCluster::start(dir, 1);
     let node = dev.wait_until_ready().remove(0);
@@ -48,7 +48,7 @@ fn create_stopped_node(dir: &Path) -> PathBuf {
         let sent = http.post("/api/v1/messages/send", &key, &body.to_string());
         assert!(matches!(sent, Some((200..=202, _))), "{sent:?}");
     }
-    // Somebody uses it.
+    // `verify` must reject a data directory that a running node has locked.
     let data_dir = PathBuf::from(&node.data_dir);
     let rejected = verify(&data_dir, &[]);
     assert_eq!(rejected.status.code(), Some(4), "{rejected:?}");
@@ -58,7 +58,7 @@ fn create_stopped_node(dir: &Path) -> PathBuf {
     data_dir
 }
 
-/// What verify says of `data`, whose every byte it leaves alone.
+/// Runs `verify` and returns its JSON report. Asserts the exit code and that no file was modified.
 fn verify_json(data_dir: &Path, code: i32) -> Value {
     let before = read_all_files(data_dir);
     let output = verify(data_dir, &["--output", "json"]);
@@ -82,7 +82,7 @@ fn verify_detects_corruption_without_modifying_data() {
     assert!(utf8(&human_output.stdout).contains("No corruption found"), "{human_output:?}");
     let original = read_all_files(&data_dir);
 
-    // The log: a message in the middle of it.
+    // Corrupt a message in the middle of the log.
     let log = data_dir.join("log/0000000000000001.log");
     let used = original[&log].iter().rposition(|byte| *byte != 0).unwrap();
     flip_bit(&log, used / 2);
@@ -90,8 +90,8 @@ fn verify_detects_corruption_without_modifying_data() {
     let finding = &corrupt["damage"][0];
     assert_eq!(finding["path"], "log/0000000000000001.log", "{corrupt}");
     assert!(finding["offset"].as_u64().unwrap() > 0);
-    // The shard whose message it is, at least: of the others those are whole whose next record follows on the one
-    // before the damage, and which of them wrote anything behind it is a matter of chance.
+    // The report must name at least the shard that owns the message. Other groups are unaffected if
+    // their records continue without a gap after the corruption, which depends on timing.
     let mut groups =
         finding["groups"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
     assert!(groups.any(|name| name.starts_with("shard ")), "{finding}");
@@ -108,12 +108,12 @@ fn verify_detects_corruption_without_modifying_data() {
     );
     restore_files(&original);
 
-    // The log without its end.
+    // Truncate the log.
     fs::write(&log, &original[&log][..used / 3]).unwrap();
     assert_eq!(verify_json(&data_dir, 9)["sound"], false);
     restore_files(&original);
 
-    // The database: another version of a row somewhere, or sled's own settings.
+    // Corrupt the state store by flipping a bit in sled's configuration file.
     flip_bit(&data_dir.join("state/conf"), 5);
     let corrupt = verify_json(&data_dir, 9);
     assert_eq!(corrupt["damage"][0]["path"], "state/db", "{corrupt}");
@@ -125,7 +125,7 @@ fn verify_detects_corruption_without_modifying_data() {
     restore_files(&original);
     assert_eq!(verify_json(&data_dir, 0)["sound"], true);
 
-    // Keys that lie elsewhere are to be named; without them nothing is called damaged.
+    // Keys in another directory need `--key-dir`. Missing keys must not be reported as corruption.
     let keys = dir.path().join("keys elsewhere");
     fs::rename(data_dir.join("keys"), &keys).unwrap();
     let without_keys = verify(&data_dir, &[]);

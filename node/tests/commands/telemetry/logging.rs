@@ -1,4 +1,4 @@
-//! What a running node logs.
+//! Tests the log output of a running node.
 
 use std::fs;
 

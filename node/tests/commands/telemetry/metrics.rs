@@ -1,4 +1,4 @@
-//! What a node that has just begun exports, against `docs/reference/metrics.md`.
+//! Checks that a newly started node exports the metrics listed in `docs/reference/metrics.md`.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use crate::support::{self, HttpClient};
 
 const METRICS_REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
 
-/// Name and kind of every metric that is documented.
+/// Returns the name and type of every documented metric.
 fn documented_metrics() -> Vec<(&'static str, &'static str)> {
     let rows = METRICS_REFERENCE.lines().filter_map(|line| line.strip_prefix("| `heliograph_"));
     let row = |row: &'static str| {
@@ -41,7 +41,10 @@ fn documented_metrics_are_exported_at_startup() {
         METRICS_REFERENCE.split('`').filter(|name| name.starts_with("process_")).collect();
     assert!(process_metrics.len() > 5, "{process_metrics:?}");
     for name in process_metrics {
-        assert!(exported.contains(&format!("\n{name} ")), "no value of {name}:\n{exported}");
+        assert!(
+            exported.contains(&format!("\n{name} ")),
+            "metric {name} has no sample:\n{exported}"
+        );
     }
     let documented = documented_metrics();
     assert!(documented.len() > 80, "{documented:?}");
@@ -49,9 +52,15 @@ fn documented_metrics_are_exported_at_startup() {
         let name = format!("heliograph_{name}");
         let value = if kind == "histogram" { format!("{name}_count") } else { name.clone() };
         let has_line = |prefix: &str| exported.lines().any(|line| line.starts_with(prefix));
-        assert!(has_line(&format!("# HELP {name} ")), "no help for {name}:\n{exported}");
-        assert!(has_line(&format!("# TYPE {name} {kind}")), "{name} is no {kind}:\n{exported}");
+        assert!(
+            has_line(&format!("# HELP {name} ")),
+            "metric {name} has no HELP line:\n{exported}"
+        );
+        assert!(
+            has_line(&format!("# TYPE {name} {kind}")),
+            "metric {name} should have type {kind}:\n{exported}"
+        );
         let has_sample = has_line(&format!("{value} ")) || has_line(&format!("{value}{{"));
-        assert!(has_sample, "no value of {name}:\n{exported}");
+        assert!(has_sample, "metric {name} has no sample:\n{exported}");
     }
 }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! End-to-end tests of logs, metrics and traces.
 
 mod logging;
 mod metrics;

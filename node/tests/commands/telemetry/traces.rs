@@ -1,4 +1,4 @@
-//! A collector gets one trace for a message, from all nodes that had to do with it, by OTLP.
+//! Checks that all nodes that handle a message export their spans over OTLP as one trace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use prost::Message as _;
 
 use crate::support::{DevCluster, HttpClient, eventually};
 
-/// Answers one request of a node after the other, as a collector does.
+/// Serves OTLP requests on one connection and forwards each request body to `traces`.
 fn serve_otlp(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
     let mut reader = BufReader::new(stream);
     let mut length = 0;
@@ -32,7 +32,7 @@ fn serve_otlp(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
         if header.is_empty() {
             let mut body = vec![0; length];
             reader.read_exact(&mut body).unwrap();
-            // Who reads them may have seen enough.
+            // The test may have finished and dropped the receiver.
             let _ = traces.send(body);
             let response = b"HTTP/1.1 200 OK\r\ncontent-type: application/x-protobuf\r\ncontent-length: 0\r\n\r\n";
             if reader.get_mut().write_all(response).is_err() {
@@ -42,7 +42,7 @@ fn serve_otlp(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
     }
 }
 
-/// Starts a collector: its address, and the body of each request to it.
+/// Starts a fake OTLP collector. Returns its URL and a channel that receives each request body.
 pub(crate) fn start_collector() -> (String, mpsc::Receiver<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -72,7 +72,8 @@ fn message_produces_one_trace_across_all_nodes() {
     let (_, response) = clients[1].get("/api/v1/messages/receive/bob", &bob).unwrap();
     assert!(response.to_string().contains("c2VhbGVk"), "{response}");
 
-    // By trace: span and node; and who is whose parent.
+    // `traces` holds the span names and nodes of each trace. `spans` holds every span by id, to
+    // check the parent links.
     let mut traces = BTreeMap::<_, BTreeSet<(String, String)>>::new();
     let mut spans = BTreeMap::new();
     let complete = eventually(20, || {
@@ -83,7 +84,7 @@ fn message_produces_one_trace_across_all_nodes() {
                 let node =
                     attributes.into_iter().find(|attribute| attribute.key == "service.instance.id");
                 let Some(Value::StringValue(node)) = node.unwrap().value.unwrap().value else {
-                    panic!("a node has a name")
+                    panic!("service.instance.id should be a string")
                 };
                 for span in resource.scope_spans.into_iter().flat_map(|scope| scope.spans) {
                     assert!(span.end_time_unix_nano >= span.start_time_unix_nano);

@@ -1,4 +1,5 @@
-//! A cluster gets its certificate from an authority by itself (Let's Encrypt's own test server, pebble).
+//! Checks that a cluster obtains its certificate through ACME, using Pebble, the test server from
+//! Let's Encrypt.
 
 use std::{
     fs,
@@ -15,7 +16,7 @@ use crate::{
     tls_cluster::{self, TlsNode},
 };
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
@@ -25,11 +26,13 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// A port that nobody listens at.
+/// A port on which no process listens.
 const CLOSED_PORT: u16 = 9;
 
-/// Starts the authority: it finds `trio::HOST` on loopback, and looks at these ports, by plain HTTP and by TLS. Answers
-/// its own two.
+/// Starts Pebble and a DNS server that resolves `tls_cluster::HOST` to loopback.
+///
+/// Pebble validates challenges on the `http` and `tls` ports. Returns Pebble's ACME port, its
+/// management port and the processes.
 fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<KillOnDrop>) {
     let [dns_port, dns_management_port, acme_port, management_port] =
         [0; 4].map(|_| support::free_port());
@@ -64,8 +67,10 @@ fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<KillOnDrop>) 
     (acme_port, management_port, vec![spawn(&mut dns, "dns.log"), spawn(&mut pebble, "pebble.log")])
 }
 
-/// Three nodes without a certificate get one, each with `more` in its configuration. The authority looks at the ports
-/// that `looks` says.
+/// Starts three nodes without a client certificate and waits until they obtain one through ACME.
+///
+/// `challenge_ports` returns the HTTP and TLS ports that Pebble validates. `extra_config` returns
+/// additional configuration for the node with the given index.
 fn start_acme_cluster(
     dir: &Path,
     challenge_ports: impl Fn(&[TlsNode]) -> (u16, u16),
@@ -91,16 +96,16 @@ fn start_acme_cluster(
         });
         node.restart();
     }
-    // Whoever believes the authority alone now gets in, at each of them.
+    // A client that trusts only Pebble's root certificate must be able to connect to every node.
     let root = support::eventually(30, || {
         let request = format!("GET /roots/0 HTTP/1.0\r\nhost: {}\r\n\r\n", tls_cluster::HOST);
         let response =
             tls_cluster::send_request(&dir.join("tls"), management_port, request.as_bytes());
-        let response = response.ok_or("no answer")?;
+        let response = response.ok_or("Pebble did not respond")?;
         response
             .find("-----BEGIN")
             .map(|index| response[index..].to_owned())
-            .ok_or("no certificate")
+            .ok_or("Pebble's response has no root certificate")
     });
     fs::write(dir.join("tls/client-ca.crt"), root).unwrap();
     for node in &nodes {
@@ -109,14 +114,14 @@ fn start_acme_cluster(
     }
     let order_counts =
         nodes.iter().map(|node| node.log().matches("ordering ACME certificate").count());
-    assert_eq!(order_counts.sum::<usize>(), 1, "once for all");
+    assert_eq!(order_counts.sum::<usize>(), 1, "the cluster should order exactly one certificate");
     (nodes, ca_processes)
 }
 
 #[test]
 fn cluster_obtains_certificate_with_tls_alpn_challenge() {
     if !support::is_installed("pebble") {
-        eprintln!("skipped: there is no pebble");
+        eprintln!("skipped: pebble is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -127,17 +132,20 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
     let args = ["cluster", "certificates", "--url", &url, "--token-file", token.to_str().unwrap()];
     let listed = support::heliograph(&args);
     assert_eq!(support::utf8(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
-    // It is not asked for again: all know it.
+    // A restarted node uses the certificate stored in the cluster instead of ordering a new one.
     nodes[0].kill();
     nodes[0].restart();
     nodes[0].wait_until_ready();
-    assert!(!nodes[0].log().contains("BEGIN"), "no key in the log");
+    assert!(
+        !nodes[0].log().contains("BEGIN"),
+        "the log should not contain a PEM key or certificate"
+    );
 }
 
 #[test]
 fn cluster_obtains_certificate_with_http_challenge() {
     if !support::is_installed("pebble") {
-        eprintln!("skipped: there is no pebble");
+        eprintln!("skipped: pebble is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A running cluster gets new certificates, and new authorities, and nobody is disconnected.
+//! Tests rotating certificates and CAs in a running cluster without dropping connections.
 
 use crate::{
     support::{self, utf8},
@@ -11,7 +11,8 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let mut nodes = tls_cluster::start(dir.path(), 2);
     for node in &nodes {
         node.wait_until_ready();
-        // Two whole days are left until the second is over in which the certificates were made.
+        // Exactly 2 days remain during the second in which the certificates were issued, so the
+        // range is inclusive.
         assert!((1.0..=2.0).contains(&node.days_left("peer")));
         assert!((1.0..=2.0).contains(&node.days_left("client")));
         assert!(node.days_left("ca") > 3_000.0);
@@ -30,7 +31,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     };
     let connects_before = connects(&nodes);
 
-    // New authorities beside the old ones, certificates by the new ones, the old ones go.
+    // Add the new CAs, issue certificates from them, then retire the old CAs.
     for step in ["--rotate-ca", "--renew", "--retire-old-ca"] {
         init_tls(dir.path(), &[step]);
         for node in &nodes {
@@ -41,9 +42,9 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
         assert!(node.days_left("peer") > 390.0 && node.days_left("client") > 390.0);
         assert!(node.get("/readyz").unwrap().starts_with("HTTP/1.1 200"));
     }
-    assert_eq!(connects(&nodes), connects_before, "nobody was disconnected");
+    assert_eq!(connects(&nodes), connects_before, "no peer connection should have been reopened");
 
-    // A process that knows the new authorities alone is one of them.
+    // A restarted node, which trusts only the new CAs, can rejoin the cluster.
     nodes[2].kill();
     nodes[2].restart();
     nodes[2].wait_until_ready();
@@ -69,7 +70,10 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
             days if days > 390.0 => Ok(()),
             days => Err(days),
         });
-        assert!(node.days_left("client") < 3.0, "that is somebody else's business");
+        assert!(
+            node.days_left("client") < 3.0,
+            "client certificates should not be renewed automatically"
+        );
     }
     let listed = cluster(&["certificates"]);
     assert!(listed.contains("nodes renew their peer certificates automatically"));
@@ -77,13 +81,15 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     let audit = cluster(&["audit"]);
     assert!(audit.lines().nth(1).is_some_and(|last| last.contains("authority")), "{audit}");
 
-    // It proves itself with the new one, which its configuration does not name.
+    // After a restart, the node uses the renewed certificate, although its configuration names the
+    // old file.
     nodes[2].kill();
     nodes[2].restart();
     nodes[2].wait_until_ready();
     assert!(nodes[2].days_left("peer") > 390.0);
 
-    // Other files are found without a signal. Nodes look each minute, and at once when the authority changes.
+    // Nodes detect changed certificate files without a signal. They check every minute, and
+    // immediately when the stored CA changes.
     init_tls(dir.path(), &["--renew"]);
     cluster(&["certificates", "--delete-ca"]);
     support::eventually(90, || match nodes[0].days_left("client") {

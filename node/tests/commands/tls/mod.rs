@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! End-to-end tests of TLS: ACME, certificate rotation and reverse proxies.
 
 mod acme;
 mod certificates;

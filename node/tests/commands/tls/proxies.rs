@@ -1,4 +1,4 @@
-//! The proxies of `docs/proxies/`, as documented, in front of three nodes that restart in turn.
+//! Tests the proxy configurations in `docs/proxies/` during a rolling restart of three nodes.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use crate::{
 const NGINX_CONFIG: &str = include_str!("../../../../docs/proxies/nginx.conf");
 const CADDY_CONFIG: &str = include_str!("../../../../docs/proxies/Caddyfile");
 
-/// A proxy on loopback. Dropping it ends it.
+/// A reverse proxy process on loopback that is stopped on drop.
 struct Proxy<'a> {
     name: &'static str,
     port: u16,
@@ -30,21 +30,21 @@ impl Drop for Proxy<'_> {
             let log = fs::read_to_string(self.dir.join(format!("{}.log", self.name)));
             eprintln!("--- {}\n{}", self.name, log.unwrap_or_default());
         }
-        // nginx ends its workers when it is asked to end.
+        // Use SIGTERM so that nginx also stops its worker processes.
         support::signal(self.child.id(), rustix::process::Signal::TERM);
         let _ = self.child.wait();
     }
 }
 
-/// `text` with each of these replaced: all of them are there.
+/// Applies each replacement to `text`. Panics if a pattern does not occur.
 fn replace_all(text: &str, replacements: &[(&str, &str)]) -> String {
     replacements.iter().fold(text.to_owned(), |text, (from, to)| {
-        assert!(text.contains(from), "{from} is not in\n{text}");
+        assert!(text.contains(from), "expected {from} in:\n{text}");
         text.replace(from, to)
     })
 }
 
-/// The documented file, for these nodes and this machine.
+/// Adapts a documented proxy configuration to the test's node addresses and local paths.
 fn render_config(text: &str, nodes: &[TlsNode], extra: &[(&str, &str)]) -> String {
     let replacements = (1..).zip(nodes);
     let replacements = replacements.map(|(id, node): (u8, _)| {
@@ -66,7 +66,7 @@ impl<'a> Proxy<'a> {
     fn nginx(dir: &'a Path, nodes: &[TlsNode]) -> Self {
         let (port, tls) = (support::free_port(), dir.join("tls"));
         let tls = tls.to_str().unwrap();
-        // Where it may write without being root.
+        // Use temporary directories that nginx can write to without root privileges.
         let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|kind| format!("{kind}_temp_path {}/{kind};", dir.display()));
         let text = render_config(
@@ -103,7 +103,7 @@ impl<'a> Proxy<'a> {
         Self::start("caddy", port, dir, command)
     }
 
-    /// Sends a request and answers what comes back.
+    /// Sends a request through the proxy and returns the raw response.
     fn request(&self, request_line: &str, headers: &str, body: &[u8]) -> String {
         let head = format!(
             "{request_line} HTTP/1.1\r\nhost: {HOST}:{}\r\nx-mosa-timestamp: {}\r\n{headers}\r\n",
@@ -128,7 +128,7 @@ impl<'a> Proxy<'a> {
         self.request(&format!("GET {path}"), &headers, b"")
     }
 
-    /// Registers a device; its API key.
+    /// Registers a device and returns its API key.
     fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
         let response =
@@ -139,14 +139,14 @@ impl<'a> Proxy<'a> {
         response.split(r#""api_key":""#).nth(1).unwrap().split('"').next().unwrap().to_owned()
     }
 
-    /// What clients need beside plain requests.
+    /// Asserts that WebSocket upgrades and long polling work through the proxy.
     fn assert_websocket_and_long_poll_work(&self, key: &str) {
         let status = self.get("/api/v1/gateway/status", "");
         let address = format!(r#""websocket_url":"wss://{HOST}:{}/ws""#, self.port);
         assert!(status.contains(&address), "{}: {status}", self.name);
         let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
                        sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-        // A masked close frame, so that the connection ends.
+        // Send a masked close frame, so that the server closes the connection.
         let upgraded = self.request("GET /ws", upgrade, &[0x88, 0x80, 0, 0, 0, 0]);
         assert!(upgraded.starts_with("HTTP/1.1 101"), "{}: {upgraded}", self.name);
         let polled = self.get("/api/v1/messages/receive/alice?wait=2", key);
@@ -154,8 +154,8 @@ impl<'a> Proxy<'a> {
     }
 }
 
-/// Sends through all proxies in turn until it is `over`; answers how many were accepted, or the first
-/// answer that is none.
+/// Sends messages through each proxy in turn until `stop` is set. Returns the number of accepted
+/// messages, or the first failed response.
 fn send_until_stopped(
     proxies: &[Proxy<'_>],
     alice: &str,
@@ -174,14 +174,14 @@ fn send_until_stopped(
             return Ok(number + 1);
         }
     }
-    unreachable!("there are enough numbers")
+    unreachable!("the loop returns long before the counter overflows")
 }
 
 #[test]
 fn rolling_restart_behind_documented_proxies_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
     if !support::is_installed("nginx") && !support::is_installed("caddy") {
-        eprintln!("skipped: there is neither nginx nor caddy");
+        eprintln!("skipped: neither nginx nor caddy is installed");
         return;
     }
     let mut nodes = tls_cluster::start(dir.path(), 397);
@@ -211,7 +211,8 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
     });
 }
 
-/// Does `work` while messages go through the proxies: all of them are accepted.
+/// Runs `work` while sending messages through the proxies, and asserts that every message is
+/// accepted.
 fn with_traffic(proxies: &[Proxy<'_>], alice: &str, work: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     let accepted = thread::scope(|scope| {
