@@ -3,8 +3,12 @@
 //! The console is a set of static files embedded in the binary. It calls the same API as
 //! `heliograph cluster`, with a token that the user enters.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use heliograph_server::{HttpResponse, Problem, RequestContext, codes, page_response};
+use heliograph_server::{
+    HttpResponse, Port, Problem, RequestContext, ServerBuilder, codes, page_response,
+};
 
 /// Restricts the console to scripts, resources and requests from its own origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -24,11 +28,22 @@ const FILES: &[(&str, &[u8])] = files! {
 pub(crate) struct Console;
 
 impl Console {
-    pub(crate) async fn index(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+    /// Registers the console's routes on the admin port.
+    pub(crate) fn register(builder: &mut ServerBuilder<'_>) {
+        let console = Arc::new(Self);
+        builder.routes(Port::Admin).public().get("/", "console", &console, Self::index).get(
+            "/{file}",
+            "console",
+            &console,
+            Self::file,
+        );
+    }
+
+    async fn index(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         file("index.html")
     }
 
-    pub(crate) async fn file(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+    async fn file(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         file(ctx.path_param("file").unwrap_or_default())
     }
 }

@@ -63,13 +63,7 @@ impl Frontend for AdminFrontend {
     }
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        let console = Arc::new(Console);
-        builder.routes(Port::Admin).public().get("/", "console", &console, Console::index).get(
-            "/{file}",
-            "console",
-            &console,
-            Console::file,
-        );
+        Console::register(builder);
         let ca_store = Arc::new(CaStore(context.cluster.entities.clone()));
         let (audit, audit_writer) = AuditLog::new(context.cluster.entities.clone());
         let audit = Arc::new(audit);

@@ -179,7 +179,7 @@ impl Default for ReceiveOptions {
 }
 
 impl ReceiveOptions {
-    pub(crate) fn to_query(&self) -> String {
+    pub(crate) fn to_query(self) -> String {
         let mut query = format!("limit={}&wait={}", self.limit, self.wait.as_secs());
         if let Some((priority, seq)) = self.after {
             query.push_str(&format!("&after={}:{seq}", priority.name()));

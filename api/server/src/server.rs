@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig, ServerStartError,
     TlsError,
-    builder::Registrations,
+    builder::{DedicatedListener, DedicatedQuicListener, Registrations},
     connection::{drain::DrainController, state::ListenerState},
     http::{
         handler::HttpHandler,
@@ -98,17 +98,11 @@ impl Server {
             let listen = client.local_addr;
             quic.push((QuicListener::bind(listen, security, &state, quic_handlers, &drain)?, None));
         }
-        for dedicated in dedicated_quic {
-            let quic_handlers = vec![(dedicated.protocol, dedicated.serve)];
-            let port = QuicListener::bind(
-                dedicated.address,
-                &dedicated.security,
-                &state,
-                quic_handlers,
-                &drain,
-            )?;
-            tracing::info!(local_addr = %dedicated.address, "{} port open", dedicated.protocol);
-            quic.push((port, Some(dedicated.security)));
+        for DedicatedQuicListener { protocol, serve, address, security } in dedicated_quic {
+            let handlers = vec![(protocol, serve)];
+            let port = QuicListener::bind(address, &security, &state, handlers, &drain)?;
+            tracing::info!(local_addr = %address, "{protocol} port open");
+            quic.push((port, Some(security)));
         }
         let bind_optional =
             |name, port: Option<ListenerConfig>, router| -> Result<_, ServerStartError> {
@@ -119,21 +113,12 @@ impl Server {
         let admin = bind_optional("admin port", config.admin, admin)?;
         let health = bind_optional("health port", health_port, health_routes)?;
         let dedicated = dedicated.into_iter().map(|dedicated| {
-            let stream_handlers = vec![(dedicated.name, dedicated.serve)];
-            let protocols = ListenerProtocols {
-                http: None,
-                stream_handlers,
-                plaintext_networks: dedicated.plaintext_networks,
-            };
-            let port = ListenerHandle::bind(
-                dedicated.name,
-                &state,
-                dedicated.address,
-                &dedicated.security,
-                protocols,
-                &drain,
-            )?;
-            Ok((port, dedicated.security))
+            let DedicatedListener { name, serve, address, security, plaintext_networks } =
+                dedicated;
+            let stream_handlers = vec![(name, serve)];
+            let protocols = ListenerProtocols { http: None, stream_handlers, plaintext_networks };
+            let port = ListenerHandle::bind(name, &state, address, &security, protocols, &drain)?;
+            Ok((port, security))
         });
         let dedicated = dedicated.collect::<Result<_, ServerStartError>>()?;
         Ok(Self { client, quic, admin, health, dedicated, drain })

@@ -128,11 +128,8 @@ async fn responses_match_openapi_schemas() {
     let cancel = request("DELETE", "/api/v1/messages/m?recipient_id=bob").bearer(&bob);
     check("delete", "/api/v1/messages/{message_id}", &cancel.send(server.address).await);
     let revoke = "/api/v1/auth/revoke";
-    check(
-        "post",
-        revoke,
-        &post(revoke, &json!({ "scope": "key" })).bearer(&bob).send(server.address).await,
-    );
+    let request = post(revoke, &json!({ "scope": "key" })).bearer(&bob);
+    check("post", revoke, &request.send(server.address).await);
 }
 
 #[tokio::test]

@@ -262,13 +262,8 @@ impl StreamSession {
                     .await?;
             }
             MosaicMessage::BlobGet(hash) if !handlers.blocklist.wait_until_loaded().await => {
-                writer
-                    .send(&MosaicMessage::BlobResult(
-                        ResultCode::TEMPORARY_ERROR,
-                        hash,
-                        Bytes::new(),
-                    ))
-                    .await?;
+                let code = ResultCode::TEMPORARY_ERROR;
+                writer.send(&MosaicMessage::BlobResult(code, hash, Bytes::new())).await?;
             }
             // The server supports all applications, so it echoes the client's list.
             MosaicMessage::Hello(_, applications) => {

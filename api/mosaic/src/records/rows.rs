@@ -101,7 +101,7 @@ impl RecordPosition {
     }
 
     /// Returns the row key that consists of `prefix` and this position.
-    pub(crate) fn to_key(&self, prefix: &[u8]) -> Vec<u8> {
+    pub(crate) fn to_key(self, prefix: &[u8]) -> Vec<u8> {
         [prefix, &self.0].concat()
     }
 

@@ -403,7 +403,7 @@ impl ShardSessions {
     /// Takes the pending updates, if any, and counts them as one request in flight.
     pub(super) fn take_updates(&self, can_retain: impl FnOnce() -> bool) -> Option<UpdateBatch> {
         let mut state = self.state.lock();
-        let Some(grant) = state.grant else { return None };
+        let grant = state.grant?;
         let mut updates = Vec::new();
         // Read under the lock, so that `retry_retaining` cannot run between this check and its use.
         let can_retain = can_retain();

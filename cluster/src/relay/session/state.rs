@@ -185,7 +185,7 @@ impl SessionState {
             return (DeliveryOrder::Gap, None);
         }
         self.received = delivery.delivery_no;
-        let push = if self.is_paused { None } else { self.to_push(delivery.payload) };
+        let push = if self.is_paused { None } else { self.build_push(delivery.payload) };
         (DeliveryOrder::InOrder, push)
     }
 
@@ -215,7 +215,7 @@ impl SessionState {
         }
     }
 
-    fn to_push(&mut self, payload: DeliveryPayload) -> Option<Push> {
+    fn build_push(&mut self, payload: DeliveryPayload) -> Option<Push> {
         match payload {
             DeliveryPayload::Messages(mut messages) => {
                 messages.retain(|message| {

@@ -158,7 +158,7 @@ fn operator_lists_bans_and_unbans_devices() {
     assert!(utf8(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
     assert!(node.devices(&["unban", "mallory"]).status.success());
     assert!(send("mallory").status.success() && send("alice").status.success());
-    assert!(utf8(&node.devices(&["show", "nobody"]).stderr).contains("not"));
+    assert!(utf8(&node.devices(&["show", "nobody"]).stderr).contains("not_found"));
 }
 
 #[test]

@@ -294,14 +294,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
         let output = store.run("S3RVER", &with_keys);
         let output = (utf8(&output.stdout), utf8(&output.stderr));
-        assert!(
-            output.0.contains(&format!(
-                "{} message{} in s3://backups/",
-                number + 1,
-                if number == 0 { "" } else { "s" }
-            )),
-            "{output:?}"
-        );
+        let count = ["1 message", "2 messages", "3 messages"][number];
+        assert!(output.0.contains(&format!("{count} in s3://backups/")), "{output:?}");
     }
     // Nodes export the time of the last backup as a metric.
     eventually(20, || {
