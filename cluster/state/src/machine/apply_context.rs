@@ -2,7 +2,8 @@
 
 use super::{Effect, mailbox::cache::MailboxCache};
 
-/// The rows, mailbox cache and effect list that a command batch modifies.
+/// The state that a batch of commands modifies: the shard's rows, the mailbox cache, and the list
+/// of changes (effects) to report on the leader.
 pub(crate) struct ApplyContext<'a, R: ?Sized> {
     pub(super) rows: &'a mut R,
     pub(super) mailboxes: MailboxCache,
@@ -11,7 +12,8 @@ pub(crate) struct ApplyContext<'a, R: ?Sized> {
 }
 
 impl<R: ?Sized> ApplyContext<'_, R> {
-    /// Records an effect for the leader's actors, if effects are being collected.
+    /// Records a state change (an effect) to report to the tasks that run on the shard's leader.
+    /// Does nothing if this batch does not collect effects.
     pub(super) fn emit(&mut self, effect: impl FnOnce() -> Effect) {
         if let Some(effects) = &mut self.effects {
             effects.push(effect());

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::model::{MailboxKey, Priority, ShardId, UploadedBlob, chunk_count};
 
-/// Number of expired tombstones deleted per blob release. A release adds at most 1 tombstone, so
-/// they cannot accumulate.
+/// Number of expired tombstones (markers of deleted blobs) to remove each time that a blob is
+/// deleted. Deleting a blob adds at most 1 tombstone, so expired tombstones cannot accumulate.
 const TOMBSTONES_PRUNED_PER_RELEASE: usize = 2;
 
 /// Root hash that marks a blob as written off (lost). No real blob has this BLAKE3 hash.
@@ -36,7 +36,8 @@ pub enum BlobOwner {
     /// An entity row, identified by the entity's address and the row key.
     #[serde(rename = "Row")]
     EntityRow(EntityAddress, Bytes),
-    /// A message copy in the outbox, identified by destination shard and sequence number.
+    /// A copy of a message that waits in the outbox to be sent to another shard. The fields are the
+    /// destination shard and the sequence number in the outbox.
     #[serde(rename = "Sent")]
     Outbox(ShardId, u64),
 }
@@ -63,10 +64,11 @@ impl BlobRow {
         chunk_count(self.bytes)
     }
 
-    /// Returns `true` if an operator has accepted the loss of the blob.
+    /// Returns `true` if the data of this blob (a large file or message) is lost and an operator
+    /// has accepted the loss.
     ///
-    /// Replicas no longer need its chunks. The row stays so that readers can distinguish a lost
-    /// blob from a released one.
+    /// Replicas then no longer need the blob's chunks. The row stays so that readers can
+    /// distinguish a lost blob from a blob that was deleted normally.
     pub fn is_written_off(&self) -> bool {
         self.root == WRITTEN_OFF
     }
@@ -81,7 +83,8 @@ pub fn blob_id(deadline_ms: u64, random: u64) -> BlobId {
     BlobId((u128::from(deadline_ms) << 64 | u128::from(random)).to_be_bytes())
 }
 
-/// Returns the latest shard time, in milliseconds, at which a command may acquire the blob.
+/// Returns the deadline that is encoded in a blob's id, in milliseconds on the shard's replicated
+/// clock. After this time, no command may add the blob to the shard.
 pub fn commit_deadline_ms(id: BlobId) -> u64 {
     u64::from_be_bytes(*id.0.first_chunk().expect("a blob id is longer than 8 bytes"))
 }
@@ -91,15 +94,20 @@ pub fn commit_deadline_ms(id: BlobId) -> u64 {
 pub(crate) struct BlobTracker {
     /// The shard's current voters. There are two sets during a membership change.
     pub(super) voters: Vec<BTreeSet<u64>>,
-    /// Blobs released since this list was last drained.
+    /// The blobs that lost their last reference since this list was last emptied.
     pub(super) released: Vec<ReleasedBlob>,
-    /// Change in the total size of new devices' blobs since this counter was last reset, in bytes.
+    /// Change in the total size of the blobs sent by devices that were less than a day old, in
+    /// bytes. The state machine reads and resets this value after each batch of commands.
     pub(super) new_device_bytes_delta: i64,
 }
 
 impl BlobTracker {
-    /// Returns `true` if the blob's deadline has not passed, its id is unused, and a majority of
-    /// each voter set stores it.
+    /// Returns `true` if a command may add the uploaded blob to the shard. All of these conditions
+    /// must hold:
+    ///
+    /// - The deadline in the blob's id has not passed.
+    /// - The shard has not already used the blob's id.
+    /// - A majority of each set of Raft voters stores the blob.
     pub(super) fn can_acquire(
         &self,
         source: &(impl RowsRead + ?Sized),
@@ -137,7 +145,8 @@ impl BlobTracker {
         Ok(())
     }
 
-    /// Removes `owner` from the blob's owners, and releases the blob if no owners remain.
+    /// Removes the reference from the row `owner` to a blob. If this was the last reference,
+    /// deletes the blob's metadata row and adds the blob to the `released` list.
     pub(super) fn release(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -367,7 +376,8 @@ mod tests {
             shard.merged_rows().scan(&from, &to, 99).unwrap().len()
         };
         assert_eq!(tombstone_count(&shard), 1);
-        // The tombstone is pruned once the blob's commit deadline has passed.
+        // The marker (tombstone) of the deleted blob is no longer needed after the deadline in the
+        // blob's id. Check that the next blob deletion removes the marker.
         shard.advance_to(61);
         assert_eq!(
             send(&mut shard, copy),

@@ -10,7 +10,7 @@ pub struct ShardConfig {
     /// at 1 message every 4 minutes.
     pub max_mailbox_messages: u32,
     /// Maximum total size of a mailbox's pending message rows, in bytes. The default of 64 MiB
-    /// holds about 1,000 of the largest inline messages.
+    /// holds about 1,000 messages of the largest size that is stored directly in a row.
     pub max_mailbox_bytes: u64,
     /// Maximum number of API keys per device. Adding another key revokes the oldest. The default of
     /// 8 allows for a few installations and key rotations.

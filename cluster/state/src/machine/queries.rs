@@ -19,8 +19,9 @@ use super::{
 };
 use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, Priority, Slot};
 
-/// Returns the pending and retained messages after position `after`, highest priority first and
-/// then oldest first.
+/// Returns the messages in a mailbox that come after the priority and sequence number `after`,
+/// highest priority first and then oldest first. The result includes retained messages, which only
+/// a WebSocket Pong has confirmed.
 ///
 /// The result has at most `limit` messages and `max_bytes` bytes of rows and blobs, but the first
 /// message may exceed `max_bytes`. Messages that have expired by `now_ms` are omitted.
@@ -68,7 +69,8 @@ pub fn pending_messages(
     Ok(found)
 }
 
-/// A scan of message rows that can be merged with another one.
+/// Reads a range of message rows page by page. It buffers the rows, so that several such ranges can
+/// be merged in delivery order.
 struct MessageScan {
     pager: Pager,
     rows: VecDeque<(Bytes, Bytes)>,
@@ -94,8 +96,11 @@ impl MessageScan {
         Ok(())
     }
 
-    /// Returns a value that sorts the next row in delivery order, or `None` at the end. A corrupt
-    /// key sorts first, so that the caller decodes it and reports the error.
+    /// Returns the sort key of the next message row, for merging scans in delivery order. Returns
+    /// `None` if no rows are left.
+    ///
+    /// If the row's key is corrupt, the result is `Some(None)`, which sorts first. The caller then
+    /// decodes that row and reports the error.
     fn next_position(&self) -> Option<Option<(Reverse<Priority>, u64)>> {
         let (key, _) = self.rows.front()?;
         Some(layout::parse_message_position(key).map(|(priority, seq)| (Reverse(priority), seq)))
@@ -199,8 +204,9 @@ pub fn find_by_id(
     find_indexed(rows, mailbox, fingerprint, |row| row.fingerprint == fingerprint)
 }
 
-/// Returns the pending linked-device copies whose message id has the given suffix. See
-/// [`MessageId::suffix`].
+/// Finds the pending messages that were copied from the mailbox of a linked device and whose
+/// message id ends in `suffix`. The relay adds a suffix to the id of each such copy (see
+/// [`MessageId::suffix`]).
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -224,8 +230,9 @@ fn find_indexed(
         let position =
             layout::parse_id_index_position(&key).ok_or(rows::corruption("id index key"))?;
         let stored = message_value(rows, mailbox, position)?;
-        let (value, is_retained) =
-            stored.ok_or(rows::corruption("id index entry has no message row"))?;
+        let (value, is_retained) = stored.ok_or(rows::corruption(
+            "the message id index lists a message whose row does not exist",
+        ))?;
         let row: MessageRow<'_> = rows::decode(&value)?;
         if predicate(&row) {
             found.push((row.ordinal, row.to_summary(position, is_retained)?));
@@ -246,7 +253,8 @@ pub fn links(
     super::devices::links::read_links(rows, mailbox)
 }
 
-/// Returns the pending or retained message with the given priority and sequence number.
+/// Returns a summary of the stored message with the given priority and sequence number. The message
+/// may be pending, or retained (confirmed only by a WebSocket Pong).
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -263,7 +271,8 @@ pub fn find_by_position(
     rows::decode::<MessageRow<'_>>(&value)?.to_summary(position, is_retained).map(Some)
 }
 
-/// Returns the row of a pending or retained message, and whether the message is retained.
+/// Returns the encoded row of a message, and `true` if the message is retained (confirmed only by a
+/// WebSocket Pong) instead of pending.
 fn message_value(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -363,8 +372,9 @@ pub fn mailboxes_needing_push(
     mailboxes_where(rows, slot, row_needs_push)
 }
 
-/// Lists the mailboxes in a slot that have pending messages from `sender`. Messages stored before
-/// sender shares were enabled are not considered.
+/// Lists the mailboxes in one slot (a partition of the key space) that have pending messages from
+/// `sender`. Messages that were stored before mailboxes began to track usage per sender are not
+/// found.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -400,7 +410,8 @@ fn mailboxes_where(
     }
 }
 
-/// Lists up to `limit` registered devices, starting at mailbox `from` and staying within its slot.
+/// Lists up to `limit` registered devices, starting at mailbox `from`. The list stops at the end of
+/// the slot (a partition of the key space) that contains `from`.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -417,7 +428,8 @@ pub fn list_devices(
     rows.scan(&first, &last, limit)?.into_iter().map(decode_device).collect()
 }
 
-/// Looks up an API key by the slot and key id that are encoded in its text.
+/// Looks up the stored row of an API key. The key string that a client presents contains both
+/// `slot` (a partition of the key space) and `key_id`.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -450,8 +462,10 @@ pub struct StoredMessage {
     pub blob: Option<Blob>,
 }
 
-/// Decodes a row if it holds a pending or retained message. Copies for linked devices are skipped,
-/// because storing the original message creates them again.
+/// Decodes a row that holds a message, and returns `None` for any other row.
+///
+/// Also returns `None` for a message that was copied from a linked device's mailbox, because
+/// storing the original message again recreates such copies.
 pub fn decode_stored_message(
     key: &[u8],
     value: &Bytes,

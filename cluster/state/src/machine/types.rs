@@ -10,19 +10,19 @@ use crate::model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum MessageOrigin {
-    /// Legacy behavior, compatible with nodes that support neither sender shares nor message id
-    /// suffixes.
+    /// The kind of sender is not recorded. The message is handled as in older releases, which
+    /// neither limit each sender's share of a mailbox nor support suffixes on message ids.
     #[default]
     Unspecified,
     /// A device that registered more than a day ago.
     EstablishedDevice,
     /// A device that registered within the last day.
     NewDevice,
-    /// A delivery receipt. The recipient requested it, so the mailbox's accept policy does not
-    /// apply.
+    /// A delivery receipt. The device that receives the receipt has asked for it, so the receipt is
+    /// stored even if that device does not accept messages from the sender.
     Receipt,
-    /// A message that an entity sends on behalf of a device. That device's sender share does not
-    /// apply.
+    /// A message that application logic in the cluster (an entity) sends on behalf of a device. The
+    /// limit on that device's share of the mailbox does not apply.
     Entity,
 }
 
@@ -67,8 +67,8 @@ pub enum RemovalReason {
 }
 
 impl RemovalReason {
-    /// Returns the reason to send in a `skipped` frame, or `None` if the removal is not reported to
-    /// clients.
+    /// Returns the reason text for the `skipped` frame, which tells a client that a message will
+    /// never arrive. Returns `None` for an acknowledged message, which needs no such frame.
     pub fn skip_reason(self) -> Option<&'static str> {
         match self {
             Self::Acknowledged => None,
@@ -151,7 +151,7 @@ impl Default for QueueCounts {
     }
 }
 
-/// The metadata of a pending or retained message, without its content.
+/// The metadata of a message that is stored in a mailbox, without the message's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageSummary {
     /// The message's priority.
@@ -164,6 +164,7 @@ pub struct MessageSummary {
     pub message_id: MessageId,
     /// Shard time at which the message was accepted, in milliseconds since the Unix epoch.
     pub accepted_ms: u64,
-    /// Whether the message is retained after an early Pong.
+    /// Whether the message is retained: only an automatic WebSocket Pong has confirmed it, so it is
+    /// no longer pushed but can still be read over REST.
     pub is_retained: bool,
 }

@@ -39,7 +39,8 @@ pub enum MetadataCommand {
     Admit {
         /// The node's id.
         node: NodeId,
-        /// The node's expected incarnation.
+        /// How many times the node believes that its disk has been replaced. It must match the
+        /// count in the cluster metadata.
         incarnation: u32,
         /// The random id of the node's data directory.
         #[serde(with = "serde_bytes")]
@@ -48,8 +49,8 @@ pub enum MetadataCommand {
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
     },
-    /// Sets the nodes that should host a group. The state machine assigns incarnations to new
-    /// replicas.
+    /// Sets the nodes that should host a Raft group. The state machine gives each new replica an
+    /// incarnation, a number that makes its Raft id unique.
     SetTarget {
         /// The Raft group's id.
         group: GroupId,
@@ -58,24 +59,26 @@ pub enum MetadataCommand {
         /// The placement version that the target was planned for.
         expected_version: u64,
     },
-    /// Reports that a group's Raft membership has reached its placement target.
+    /// Reports that a Raft group's voters now match the replicas that were assigned to the group.
     Settled {
         /// The Raft group's id.
         group: GroupId,
         /// The placement version whose target was reached.
         version: u64,
     },
-    /// Re-seeds a corrupt replica. The new replica votes once it has caught up.
+    /// Discards a corrupt replica and creates a new one on the same node, which copies its data
+    /// from the leader. The new replica votes once it has caught up.
     Reseed {
         /// The node that hosts the corrupt replica.
         node: NodeId,
         /// The Raft group's id.
         group: GroupId,
-        /// The corrupt replica's incarnation.
+        /// The number that distinguishes the corrupt replica from earlier and later replicas of the
+        /// group on the same node.
         incarnation: u32,
     },
-    /// Records that a node lost its disk. All its replicas are re-seeded when it rejoins with an
-    /// empty one.
+    /// Records that a node lost its disk. When the node rejoins with an empty disk, all its
+    /// replicas are copied again from their leaders.
     Replace {
         /// The node's id.
         node: NodeId,
@@ -122,12 +125,13 @@ pub enum MetadataCommand {
         /// Bit set of the features to enable.
         features: u64,
     },
-    /// Reactivates a node that was drained for a restart. Has no effect if the node is draining for
-    /// another reason or another restart.
+    /// Makes a node active again after the restart for which it was drained. Has no effect if the
+    /// node is being drained for a different restart, or for any other reason.
     Restarted {
         /// The node's id.
         node: NodeId,
-        /// The boot id of the process that was drained.
+        /// The random number that identified the node's process when it was drained for the
+        /// restart.
         boot_id: u64,
     },
     /// Changes a cluster setting.
@@ -169,28 +173,32 @@ pub enum MetadataOutcome {
     /// The join token does not match the invitation.
     #[serde(rename = "TokenWrong")]
     TokenMismatch,
-    /// The node was admitted with a different storage id. Either its join token is already used or
-    /// it lost its disk.
+    /// The node's data directory is not the one with which the node first joined. Either another
+    /// process has already used the join token, or the node has lost its disk.
     #[serde(rename = "OtherDisk")]
     StorageIdMismatch,
-    /// The node's incarnation is wrong. Contains the expected incarnation.
+    /// The node reported a wrong incarnation (the number of times that its disk has been replaced).
+    /// Contains the expected number.
     #[serde(rename = "Incarnation")]
     IncarnationMismatch(u32),
-    /// The placement changed after the command was planned. Contains the current version.
+    /// The assignment of the group's replicas to nodes changed after the command was planned.
+    /// Contains the current version of that assignment.
     #[serde(rename = "Changed")]
     VersionConflict(u64),
     /// The placement target does not consist of 1 to 7 distinct nodes.
     BadTarget,
-    /// No new replica may be placed on this node.
+    /// The command would put a new replica on this node, but the node does not currently accept new
+    /// replicas.
     NotPlaceable(NodeId),
-    /// The replica cannot be re-seeded, because it is not part of the placement target.
+    /// The replica cannot be discarded and copied again, because the group's desired replicas do
+    /// not include it.
     NotTargeted,
     /// The change would leave this group without a majority of healthy replicas.
     WouldLoseMajority(GroupId),
     /// The node still hosts, or is assigned, a replica of this group.
     #[serde(rename = "StillHolds")]
     StillHostsReplica(GroupId),
-    /// The node cannot change to the requested state.
+    /// The node cannot change from its current lifecycle state to the requested one.
     BadState,
     /// The value is not valid for the setting.
     BadSetting,

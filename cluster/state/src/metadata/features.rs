@@ -1,16 +1,17 @@
-//! Rules for enabling a cluster [`Feature`].
+//! Rules for enabling a cluster [`Feature`], which is a format or behavior that all nodes must
+//! support.
 //!
-//! In a new cluster, the metadata leader enables the features that all members announce. Later
-//! features are enabled when the operator finishes an upgrade. A feature is never disabled, and a
-//! process that does not support an enabled feature cannot join.
+//! In a new cluster, the leader of the metadata group enables the features that all members report
+//! as supported. Any other feature is enabled when the operator finishes an upgrade. A feature is
+//! never disabled, and a process that does not support an enabled feature cannot join.
 
 pub use heliograph_cluster_api::{Feature, SUPPORTED_FEATURES};
 use heliograph_transport::NodeId;
 
 use super::{member::MemberState, topology::Topology};
 
-/// Returns `true` if the cluster has not enabled its first features yet. Every release supports at
-/// least one.
+/// Returns `true` if the cluster is so new that it has not enabled any feature yet. Every release
+/// supports at least one feature, so this state is temporary.
 pub fn is_bootstrapping(topology: &Topology) -> bool {
     topology.features == 0
 }
@@ -22,8 +23,10 @@ pub fn required_nodes(topology: &Topology) -> impl Iterator<Item = NodeId> {
     joined.map(|member| member.id)
 }
 
-/// Returns the features to enable automatically: those that all members of a new cluster announce.
-/// `announced` must return 0 for a node whose features are unknown.
+/// Returns the bit set of features to enable automatically. In a new cluster, these are the
+/// features that all members support. In any other cluster, the set is empty.
+///
+/// `announced` returns the features that a node supports, and must return 0 if they are unknown.
 pub fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
     match is_bootstrapping(topology) {
         true => required_nodes(topology).fold(u64::MAX, |bits, node| bits & announced(node)),
@@ -31,8 +34,8 @@ pub fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u
     }
 }
 
-/// Returns the enabled features that are not in `supported`. A process may run only if there are
-/// none.
+/// Returns the bit set of features that the cluster has enabled but that are not in `supported`. A
+/// process may run only if it supports every enabled feature.
 pub fn missing(supported: u64, topology: &Topology) -> u64 {
     topology.features & !supported
 }
@@ -61,12 +64,13 @@ mod tests {
         assert_eq!(
             auto_enabled(&topology(0b01), |_| 0b11),
             0,
-            "only an operator may enable later features"
+            "once the cluster has a feature, further features should not be enabled \
+             automatically"
         );
         assert_eq!(
             auto_enabled(&topology(0), |node| u64::from(node.0)),
             0,
-            "1, 2 and 3 share no bit"
+            "the feature bit sets 1, 2 and 3 have no bit in common, so nothing should be enabled"
         );
         assert_eq!(auto_enabled(&topology(0), |node| if node == NodeId(2) { 0 } else { 0b11 }), 0);
         let mut invited = topology(0);

@@ -9,14 +9,18 @@ use crate::model::ShardId;
 /// The id of the metadata group.
 pub const METADATA_GROUP: GroupId = GroupId(0);
 
-/// The log groups that hold copies of diverged replicas: enough for four copies of every group.
+/// The group ids under which the log store keeps copies of replicas whose state has diverged from
+/// that of the other replicas. The range is large enough for four copies of every Raft group.
 pub const QUARANTINE_GROUPS: Range<u32> = 0x8_0000..0x8_0404;
-/// The log group whose vote holds this node's progress counter.
+/// A reserved group id in the log store, which belongs to no Raft group. Its vote record stores
+/// this node's progress counter, by which peers detect that the node's disk was rolled back.
 pub const LOCAL_COUNTER_GROUP: GroupId = GroupId(0xF_FFFD);
-/// The log group whose vote holds the progress counters of this node's peers.
+/// A reserved group id in the log store, which belongs to no Raft group. Its vote record stores the
+/// highest progress counter seen from each peer, to detect that a peer's disk was rolled back.
 pub const PEER_COUNTERS_GROUP: GroupId = GroupId(0xF_FFFC);
 
-/// Returns whether a log group holds the node's own records instead of a Raft log.
+/// Returns whether a group id in the log store is reserved for the node's local records, so that it
+/// belongs to no active Raft group.
 pub fn is_reserved(group: GroupId) -> bool {
     group.0 >= QUARANTINE_GROUPS.start
 }

@@ -1,4 +1,4 @@
-//! The current and desired location of a Raft group's replicas.
+//! Which nodes currently host a Raft group's replicas, and which nodes should host them.
 
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 pub struct Replica {
     /// The node that hosts the replica.
     pub node: NodeId,
-    /// The placement version that created this replica, or 0 for an initial replica.
+    /// A number that distinguishes this replica from earlier replicas of the group on the same
+    /// node. It is the value of `Placement::version` when the replica was created, or 0 for an
+    /// initial replica.
     ///
-    /// The incarnation is part of the Raft id. A re-seeded replica therefore has a new id and is
-    /// never mistaken for the old voter.
+    /// This number is part of the Raft id. A replica that is discarded and copied again therefore
+    /// has a new id, and is never mistaken for the old voter.
     pub incarnation: u32,
 }
 
@@ -20,26 +22,31 @@ pub struct Replica {
 pub struct Placement {
     /// The desired replicas, with the preferred leader first.
     pub target: Vec<Replica>,
-    /// The voters of the last Raft membership that was reported as settled.
+    /// The group's voters at the time when its Raft membership was last reported to match the
+    /// desired replicas.
     pub voters: Vec<Replica>,
-    /// Replicas of earlier targets that were replaced before they settled. They may be voters until
-    /// the group next settles.
+    /// Replicas that were desired earlier, but were dropped from `target` before the membership
+    /// change was reported as complete. They may be voters until the Raft membership next matches
+    /// `target`.
     pub abandoned: Vec<Replica>,
     /// Non-voting replicas. Only the metadata group has them, one on every node that is not a
     /// voter.
     pub learners: Vec<Replica>,
-    /// Nodes whose replica was re-seeded since the group last settled.
+    /// The nodes whose replica is being copied again from the leader. The list is cleared when the
+    /// Raft membership next matches `target`.
     pub reseeding: Vec<NodeId>,
-    /// Number of changes to the target. An empty group may be initialized only at version 0.
+    /// A counter that increases each time the desired replicas change. A Raft group without data
+    /// may be initialized only while this counter is 0.
     pub version: u64,
 }
 
-/// The reason why a replica cannot be re-seeded.
+/// The reason why a replica cannot be discarded and copied again from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReseedError {
-    /// Too few healthy replicas would remain to preserve all committed entries.
+    /// Discarding this replica would leave too few healthy replicas to preserve all committed Raft
+    /// entries.
     WouldLoseMajority,
-    /// The node is not assigned a replica of the group.
+    /// The node is not one of the nodes that should host the Raft group.
     NotTargeted,
 }
 
@@ -51,7 +58,7 @@ impl Placement {
         Self { voters: target.clone(), target, ..Self::default() }
     }
 
-    /// Returns the replica that `node` should run, if any.
+    /// Returns the replica of this Raft group that `node` should run, if any.
     pub fn replica_of(&self, node: NodeId) -> Option<Replica> {
         let all =
             self.target.iter().chain(&self.learners).chain(&self.abandoned).chain(&self.voters);
@@ -73,7 +80,8 @@ impl Placement {
         nodes(&self.target).collect()
     }
 
-    /// Returns `true` if the group's Raft membership was reported to match the target.
+    /// Returns `true` if the group's Raft membership was reported to match the desired replicas, so
+    /// that no change is in progress.
     pub fn is_settled(&self) -> bool {
         let sorted = |replicas: &[Replica]| {
             let mut replicas = replicas.to_vec();
@@ -90,16 +98,17 @@ impl Placement {
         contains_node(&self.voters, node)
     }
 
-    /// Returns `true` if `node` is a voter, is in the target, or may still be a voter from an
-    /// abandoned target.
+    /// Returns `true` if `node` is a voter of the group, should become a voter, or may still be a
+    /// voter because of an unfinished earlier membership change.
     pub fn involves(&self, node: NodeId) -> bool {
         [&self.target, &self.voters, &self.abandoned]
             .into_iter()
             .any(|list| contains_node(list, node))
     }
 
-    /// Sets the target nodes. Existing replicas keep their incarnation, and new replicas get one
-    /// that the group has never used.
+    /// Sets the nodes that should host the group. Existing replicas keep their Raft id. Each new
+    /// replica gets an incarnation number that the group has never used, which makes its Raft id
+    /// unique.
     pub fn retarget(&mut self, target_nodes: &[NodeId]) {
         self.version += 1;
         let incarnation = self.next_incarnation();
@@ -115,8 +124,9 @@ impl Placement {
         self.reseeding.retain(|node| contains_node(target, *node));
     }
 
-    /// Sets the target nodes like [`Placement::retarget`], but keeps demoted voters as learners.
-    /// The metadata group needs this because every node replicates it.
+    /// Sets the nodes that should be voters, like [`Placement::retarget`], but keeps the former
+    /// voters as learners. The metadata group needs this because every node must have a replica of
+    /// that group.
     pub fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
         self.retarget(target_nodes);
         let leaving = [&self.voters[..], &self.abandoned[..]].concat();
@@ -138,14 +148,15 @@ impl Placement {
         }
     }
 
-    /// Replaces the replica on `node` with an empty one that has a new incarnation.
+    /// Replaces the replica on `node` with an empty replica that has a new Raft id. The new replica
+    /// then copies its data from the leader.
     pub fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
         if !contains_node(&self.target, node) && !contains_node(&self.learners, node) {
             return Err(ReseedError::NotTargeted);
         }
         if self.involves(node) {
-            // The actual membership may be the last reported one or already the target, so both
-            // need a healthy majority.
+            // A membership change may be in progress, so the real voters may be either
+            // `self.voters` or `self.target`. Both sets must keep a majority of healthy replicas.
             for config in [&self.voters, &self.target] {
                 let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
                 let healthy = nodes(config).filter(is_healthy).count();
@@ -165,7 +176,8 @@ impl Placement {
         Ok(reseeded)
     }
 
-    /// Records that the Raft membership matches the target.
+    /// Records that the group's membership change is complete, so that its voters are now the
+    /// desired replicas.
     pub fn settle(&mut self) {
         self.voters.clone_from(&self.target);
         self.abandoned.clear();
@@ -245,7 +257,8 @@ mod tests {
         placement.settle();
         placement.retarget(&[A, B, C]);
         assert_eq!(placement.replica_of(A), Some(replica(A, 2)));
-        // D left the target, but has not left the membership.
+        // D is no longer a desired replica, but is still a voter. When D is chosen again, it must
+        // keep its existing Raft id.
         placement.retarget(&[D, B, C]);
         assert_eq!(placement.replica_of(D), Some(replica(D, 1)));
     }
@@ -291,8 +304,8 @@ mod tests {
         placement.retarget(&[B, C, D]);
         assert_eq!(placement.reseed(A), Err(ReseedError::NotTargeted));
         assert!(placement.reseed(D).is_ok());
-        // B, C and D may already be the voters. Re-seeding B as well as D would leave only C
-        // healthy.
+        // B, C and D may already be the voters, and D's replica was just discarded. Discarding B's
+        // replica too would leave C as the only healthy voter.
         assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
     }
 

@@ -10,13 +10,14 @@ pub enum MemberState {
     Invited,
     /// The node hosts replicas and leads shards.
     Active,
-    /// The node keeps its replicas but leads no groups.
+    /// The node keeps its replicas, but should not be the leader of any Raft group.
     Draining,
     /// The node's replicas are moving to other nodes, after which it can be removed.
     Leaving,
-    /// The node is draining until its process restarts.
+    /// The node has been told to give up its leaderships for a restart. It becomes active again
+    /// once its process has restarted.
     Restarting {
-        /// The boot id of the process that is being restarted.
+        /// The random number that identifies the node's process from before the restart.
         boot_id: u64,
     },
 }
@@ -26,12 +27,13 @@ pub enum MemberState {
 pub struct Member {
     /// The node's id.
     pub id: NodeId,
-    /// The peer address as `host:port`. QUIC uses the UDP port, and the tripwire uses the TCP port.
+    /// The address at which other nodes reach this node, as `host:port`. QUIC uses the UDP port.
+    /// The TCP port serves an idle connection that lets peers detect a crash quickly.
     pub address: String,
-    /// Number of times that the node's disk has been replaced.
+    /// A counter that increases each time this node's disk is replaced.
     pub incarnation: u32,
-    /// Whether the node has joined in its current incarnation. Once admitted, it must present the
-    /// same storage id.
+    /// Whether the node has joined the cluster with its current disk. Once it has, it must always
+    /// present the id of the same data directory.
     pub admitted: bool,
     /// The node's availability zone, which may be empty. Replicas are spread across zones.
     pub zone: String,

@@ -19,9 +19,11 @@ use crate::{
 /// Maximum number of devices with a quota override. Each one adds about 40 bytes to the metadata on
 /// every node.
 pub(crate) const MAX_DEVICE_QUOTAS: usize = 1_000;
-/// The default of `pong-retention`: 24 hours, in which most users open the app again.
+/// The default of the setting `pong-retention`, which is how long a message is kept after only a
+/// WebSocket Pong has confirmed it. Most users open the app again within 24 hours.
 const DEFAULT_PONG_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
-/// Smallest allowed sender quota, as (messages, bytes). Shards do not report senders that use less.
+/// Smallest allowed quota for a sender, as (messages, bytes). A smaller quota could not be enforced
+/// reliably, because shards do not report senders with low usage to each other.
 pub(crate) const MIN_SENDER_QUOTA: (u64, u64) = (100, 1024 * 1024);
 
 // The name of each validated setting and its valid range, as `SettingError` reports them.
@@ -212,7 +214,8 @@ impl ClusterSettings {
         let (client_limits, limits, runtime) =
             (&self.client_limits, &self.shard_config, &self.runtime);
         let quotas = self.shard_quotas();
-        // A value of 0 means unlimited, so validate it as the maximum.
+        // For some limits, 0 means unlimited. Treat 0 as `u64::MAX` for those limits, so that it
+        // passes the check for the minimum.
         let zero_as_unlimited = |bytes: u64| if bytes == 0 { u64::MAX } else { bytes };
         let checks: [((&str, &str), u64, u64, u64); 27] = [
             (MESSAGE_SIZE, client_limits.max_message_bytes, KIB, MAX_CONTENT_BYTES as u64),
@@ -355,7 +358,8 @@ pub struct RuntimeSettings {
     /// Connection limit per client address. See [`ClientPolicy::max_connections_per_address`].
     #[serde(rename = "connections_by_address")]
     pub connections_per_address: u32,
-    /// Mailbox quotas that shards enforce, or `None` to use the values from bootstrap.
+    /// The mailbox quotas that shards enforce. If `None`, shards use the quotas that were set when
+    /// the cluster was created.
     pub shard_quotas: Option<ShardQuotas>,
     /// Maximum number of pending messages per sender. See [`ClientPolicy::max_sender_messages`].
     pub sender_messages: u32,
@@ -386,8 +390,9 @@ pub struct RuntimeSettings {
     /// TURN server URLs that are offered to clients. If `None`, each node uses its configuration
     /// file.
     pub turn_urls: Option<Vec<String>>,
-    /// The retention time of messages after an early Pong. The field is omitted until an operator
-    /// sets it, because release 0.2 cannot read it.
+    /// How long a message is kept after only a WebSocket Pong has confirmed it, in milliseconds.
+    /// The field is left out of the encoding until an operator sets it, because release 0.2 cannot
+    /// read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pong_retention_ms: Option<u64>,
 }
@@ -429,7 +434,8 @@ impl RuntimeSettings {
         *self == Self::default()
     }
 
-    /// Returns how long a message is retained after an early Pong.
+    /// Returns how long a message is kept after only a WebSocket Pong has confirmed it, in
+    /// milliseconds.
     pub fn pong_retention_ms(&self) -> u64 {
         self.pong_retention_ms.unwrap_or(DEFAULT_PONG_RETENTION_MS)
     }
@@ -514,7 +520,7 @@ mod tests {
         let mut settings = ClusterSettings::default();
         let listed = settings.all();
         assert!(listed.iter().map(Setting::name).eq(Setting::ALL.iter().map(|(name, _)| *name)));
-        // Setting each value to its current value must change nothing.
+        // Assigning each setting the value that it already has must leave all settings unchanged.
         for setting in &listed {
             settings.set(setting.clone());
         }

@@ -144,7 +144,8 @@ fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
         let number = u8::try_from(part).expect("the encoded topology is smaller than 16 MB");
         rows.put(&key(number), bytes.slice(part * MAX_VALUE_BYTES..end));
     }
-    // Delete continuation rows left over from a larger topology.
+    // A large topology is split across several rows. If the previous topology needed more rows than
+    // this one, delete the extra rows.
     let mut stale_keys = (parts..).map_while(|part| u8::try_from(part).ok()).map(key);
     while let Some(key) = stale_keys.next()
         && matches!(rows.get(&key), Ok(Some(_)))
@@ -160,8 +161,8 @@ fn encode(topology: &Topology) -> Bytes {
     value.into()
 }
 
-/// Command handlers. They may leave the topology partly changed on error, so the state machine
-/// restores it.
+/// The handlers for metadata commands. A handler that fails may leave the topology partly changed,
+/// so the state machine then restores the previous topology.
 impl Topology {
     fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
         let member = self.members.iter_mut().find(|member| member.id == node);
@@ -205,7 +206,8 @@ impl Topology {
             return Err(MetadataOutcome::IncarnationMismatch(member.incarnation));
         }
         if member.admitted {
-            // An admitted node must present the same storage id, which an empty disk does not have.
+            // A node that has already joined must present the id of the same data directory. This
+            // rejects a node that comes back with an empty disk.
             if storage_id != member.storage_id {
                 return Err(MetadataOutcome::StorageIdMismatch);
             }
@@ -224,7 +226,8 @@ impl Topology {
         if member.state == MemberState::Invited {
             member.state = MemberState::Active;
         }
-        // Every member that is not a voter of the metadata group is a learner.
+        // Every member needs a replica of the metadata group. Add the node as a learner, unless it
+        // already has a replica.
         self.metadata.add_learner(node);
         Ok(())
     }
@@ -249,8 +252,8 @@ impl Topology {
             return Err(MetadataOutcome::VersionConflict(placement.version));
         }
         let is_duplicate = |(index, node): (usize, &NodeId)| target[..index].contains(node);
-        // A cluster may have been bootstrapped with more metadata voters than the limit. Allow that
-        // number to shrink.
+        // A cluster may have been created with more metadata voters than `MAX_REPLICAS`. Accept up
+        // to the current number, so that such a group can shrink step by step.
         let max = MAX_REPLICAS.max(placement.target.len());
         if !(1..=max).contains(&target.len()) || target.iter().enumerate().any(is_duplicate) {
             return Err(MetadataOutcome::BadTarget);
@@ -288,7 +291,7 @@ impl Topology {
     ) -> Result<(), MetadataOutcome> {
         let placement = self.placement_mut(group)?;
         match placement.replica_of(node) {
-            // The replica already has a newer incarnation, so this command is a duplicate.
+            // The replica has already been replaced by a newer one, so this command is a duplicate.
             Some(replica) if replica.incarnation > incarnation => return Ok(()),
             Some(replica) if replica.incarnation == incarnation => {}
             _ => return Err(MetadataOutcome::NotTargeted),
@@ -304,7 +307,8 @@ impl Topology {
         let member = self.member_mut(node)?;
         member.token_hash = token_hash;
         if !member.admitted {
-            // The node has not joined in this incarnation yet, so only the token changes.
+            // The node has not joined with its current disk yet, so it has no replicas to discard.
+            // Only its join token changes.
             return Ok(());
         }
         member.incarnation += 1;
@@ -338,8 +342,11 @@ impl Topology {
         Ok(())
     }
 
-    /// Forces new voter sets and removes the lost nodes. A lost node that is still assigned
-    /// replicas is marked as leaving, and can never rejoin with its old disk.
+    /// Recovers from a loss of quorum: overwrites the voters of the given Raft groups and removes
+    /// the lost nodes.
+    ///
+    /// A lost node that still has replicas assigned to it cannot be removed yet. It is marked as
+    /// leaving instead, and can never rejoin with its old disk.
     fn recover(
         &mut self,
         removed: &[NodeId],
@@ -357,7 +364,8 @@ impl Topology {
                     member.incarnation += 1;
                     member.admitted = false;
                     member.storage_id = None;
-                    // No token hashes to all zeros, so the node cannot be admitted again.
+                    // Require a join token whose hash is all zeros. No such token exists, so the
+                    // node cannot join again.
                     member.token_hash = Some([0; 32]);
                 }
             }

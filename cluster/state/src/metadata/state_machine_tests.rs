@@ -40,7 +40,8 @@ fn topology() -> Topology {
         settings: ClusterSettings {
             routing_key: [0xAA; 32],
             secret_key: [0xBB; 32],
-            // The version 1 fixtures were written with a maximum TTL of 90 days.
+            // Use a maximum TTL of 90 days, because the test data in format version 1 was written
+            // with that value.
             shard_config: ShardConfig { max_ttl_ms: 90 * 86_400_000, ..ShardConfig::default() },
             ..ClusterSettings::default()
         },
@@ -158,7 +159,8 @@ fn features_accumulate_and_are_encoded_only_once_enabled() {
     assert_eq!((harness.topology().features, harness.topology().version), (0b11, version));
     let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
     let fixture = include_str!("../../../fixtures/topology-v2.hex").trim();
-    // Enabling a feature grows the MessagePack array from five fields to six.
+    // The `features` field is encoded only once a feature is enabled. The MessagePack array then
+    // has six fields (0x96) instead of five (0x95).
     assert!(hex(&row).starts_with("0296") && fixture.starts_with("0295"));
     assert_eq!(
         MetadataStateMachine::load(&harness.rows).unwrap().topology(),

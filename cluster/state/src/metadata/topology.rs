@@ -40,7 +40,7 @@ fn is_zero(features: &u64) -> bool {
 }
 
 impl Topology {
-    /// Returns `true` if any group has not reached its placement target.
+    /// Returns `true` if the voters of any Raft group do not yet match its desired replicas.
     pub fn is_moving(&self) -> bool {
         !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
     }
@@ -56,14 +56,16 @@ impl Topology {
         self.features & feature.bit() != 0
     }
 
-    /// Returns the shard that owns `slot`. Shards own contiguous slot ranges of nearly equal size.
+    /// Returns the shard that owns `slot`, which is one of the 4,096 partitions of the key space.
+    /// Each shard owns a contiguous range of slots, and the ranges have nearly equal sizes.
     pub fn shard_of(&self, slot: Slot) -> ShardId {
         let shards = self.shards.len() as u32;
         let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
         ShardId(u16::try_from(shard).expect("slot < SLOT_COUNT, so shard < shards ≤ 256"))
     }
 
-    /// Returns the lowest slot that [`Self::shard_of`] maps to `shard`.
+    /// Returns the first slot (partition of the key space) that `shard` owns, according to
+    /// [`Self::shard_of`].
     pub fn first_slot(&self, shard: ShardId) -> Slot {
         let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
         Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOT_COUNT"))
@@ -136,10 +138,10 @@ impl Topology {
         }
     }
 
-    /// Returns the settings for the cluster status.
+    /// Returns the settings to show in the cluster status.
     ///
-    /// `pong-retention` is left out until it is in force, because the command line of release 0.2
-    /// rejects a status with a setting that it does not know.
+    /// The setting `pong-retention` is left out until the feature `RetainedMessages` is enabled.
+    /// The reason is that the CLI of release 0.2 rejects a status that contains an unknown setting.
     pub fn visible_settings(&self) -> Vec<Setting> {
         let mut all = self.settings.all();
         all.retain(|item| !matches!(item, Setting::PongRetentionMs(_)) || self.supports(item));
@@ -162,7 +164,8 @@ impl Topology {
     }
 }
 
-/// Returns `true` if the setting is available without `Feature::RuntimeSettings`.
+/// Returns `true` if operators can change the setting even in a cluster that has not enabled
+/// `Feature::RuntimeSettings`.
 fn is_baseline_setting(setting: &Setting) -> bool {
     matches!(
         setting,

@@ -41,8 +41,8 @@ pub(super) fn upgrade(old: TopologyV1) -> Topology {
     Topology {
         version: old.version,
         members: old.members.into_iter().map(member).collect(),
-        // In version 1, the initial members were the metadata voters, and no other node ever
-        // joined.
+        // Make all members voters of the metadata group. In clusters that used format version 1,
+        // the initial members were the voters, and no other node ever joined.
         metadata: Placement::initial(&nodes),
         shards: old.shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
         settings: old.settings,

@@ -14,13 +14,14 @@ use super::{DeviceId, EntityKey};
 /// boundaries.
 pub const SLOT_COUNT: u16 = 4096;
 
-/// A partition of the key space, which is the unit for assigning mailboxes to shards.
+/// One of the 4,096 partitions of the key space. Each mailbox is hashed to a slot, and each slot
+/// belongs to one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Slot(pub u16);
 
 impl Slot {
-    /// Returns the smallest mailbox key in the slot.
+    /// Returns the smallest mailbox key in this slot (partition of the key space).
     pub fn first_mailbox(self) -> MailboxKey {
         let mut key = [0; 16];
         key[..2].copy_from_slice(&(self.0 << 4).to_be_bytes());
@@ -28,8 +29,8 @@ impl Slot {
     }
 }
 
-/// The id of a shard, which is a Raft group that owns a range of slots. Shard `n` is storage group
-/// `n + 1`.
+/// The id of a shard, which is a Raft group that stores a part of all mailboxes and other data.
+/// Shard `n` has the group id `n + 1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ShardId(pub u16);
@@ -100,8 +101,8 @@ impl RoutingHasher {
         self.hash(device.as_str())
     }
 
-    /// Returns the slot of the entities with this key. It is the same slot as the mailbox of a
-    /// device with that id.
+    /// Returns the slot (partition of the key space) that stores the entities with this key. If the
+    /// key equals a device id, the entities are in the same slot as that device's mailbox.
     pub fn slot(&self, key: &EntityKey) -> Slot {
         self.hash(key.as_str()).slot()
     }

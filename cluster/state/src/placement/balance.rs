@@ -1,10 +1,13 @@
 //! Balances the number of replicas and of preferred leaders across nodes.
 //!
-//! A replica moves directly to a less loaded node if zone constraints allow. Otherwise the load
-//! moves along a path: one group's replica from node A to B, and another group's from B to C.
+//! A replica moves directly to a node with fewer replicas if the rules for availability zones allow
+//! it. Otherwise, the planner looks for the shortest chain of moves (an augmenting path). For
+//! example, one group's replica moves from node A to B, and another group's replica moves from B to
+//! C.
 //!
-//! Shortest augmenting paths reach the most even distribution that the zones allow. The loads are a
-//! sum of matroid bases, so a distribution without an improving exchange is optimal.
+//! This method reaches the most even distribution that the zones allow: if no chain of moves
+//! improves a distribution, that distribution is optimal. This follows from matroid theory, because
+//! the replica counts per node are a sum of matroid bases.
 
 use super::{
     planner_state::{GroupIndex, NodeIndex, PlannerState},
@@ -20,7 +23,8 @@ struct Hop {
 }
 
 impl PlannerState<'_> {
-    /// Plans moves that balance the replica counts, within the planner's limits.
+    /// Plans replica moves that even out the number of replicas per node, without exceeding the
+    /// limits on concurrent moves.
     pub(super) fn balance_replicas(&mut self) {
         let mut hosted = vec![Vec::new(); self.nodes.len()];
         for (index, group) in self.groups.iter().enumerate() {
@@ -30,8 +34,9 @@ impl PlannerState<'_> {
                 }
             }
         }
-        // A node is exhausted if no path leads from it to a node with at least two fewer replicas.
-        // Later steps of the same plan cannot create such a path.
+        // Mark a node as exhausted if no chain of replica moves leads from it to a node with at
+        // least two fewer replicas. Later steps of the same plan cannot create such a chain, so the
+        // search can skip that node.
         let mut is_exhausted = vec![false; self.nodes.len()];
         while self.can_balance() {
             let candidates = (0..self.nodes.len())
@@ -44,10 +49,10 @@ impl PlannerState<'_> {
                 }
                 let group = &self.groups[hop.group];
                 if group.is_changed {
-                    continue; // The group's second replica moves after the first has settled.
+                    continue; // Move only one replica of a group at a time.
                 }
-                // A group with one or two voters adds the new replica first and removes the old one
-                // in a later step.
+                // If a group has only one or two voters, replacing one in a single step is unsafe.
+                // Add the new replica now, and remove the old replica in a later step.
                 let leaving = (group.voters.len() > 2).then_some(hop.from);
                 let target = self.swap_replica(&group.target, leaving, Some(hop.to));
                 if !self.is_safe(group, &target) {
@@ -66,8 +71,9 @@ impl PlannerState<'_> {
         self.can_move() && self.moving < self.limits.max_balancing
     }
 
-    /// Finds the shortest path from `source` to a node with at least two fewer replicas. If there
-    /// is none, marks all visited nodes as exhausted.
+    /// Finds the shortest chain of replica moves from the node `source` to a node with at least two
+    /// fewer replicas. If there is no such chain, marks all visited nodes in `is_exhausted`, so
+    /// that later searches skip them.
     fn find_augmenting_path(
         &self,
         source: NodeIndex,
@@ -105,7 +111,8 @@ impl PlannerState<'_> {
         Vec::new()
     }
 
-    /// Calls `on_visit` for each unvisited node to which the group's replica on `from` may move.
+    /// Finds the nodes to which the replica of group `index` may move from the node `from`. Calls
+    /// `on_visit` for each such node in `unvisited`, and removes the node from that list.
     fn visit(
         &self,
         index: GroupIndex,
@@ -123,8 +130,9 @@ impl PlannerState<'_> {
         };
         let in_source_zone = in_zone(source_zone);
         for (zone, nodes) in unvisited.iter_mut().enumerate() {
-            // The destination zone must not end up with more of the group's replicas than the
-            // source zone had.
+            // Do not make the group's spread across availability zones worse. After the move, the
+            // destination zone may hold at most as many of its replicas as the source zone held
+            // before.
             if nodes.is_empty() || (zone != source_zone && in_zone(zone) + 1 > in_source_zone) {
                 continue;
             }
@@ -151,7 +159,9 @@ fn reconstruct_path(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
 }
 
 impl PlannerState<'_> {
-    /// Plans steps that balance the preferred leaders, using shortest augmenting paths.
+    /// Plans leadership transfers so that each node is the preferred leader of about the same
+    /// number of groups. Where a direct transfer is not possible, uses the shortest chain of
+    /// transfers.
     pub(super) fn balance_leaders(&mut self) {
         let mut led = vec![Vec::new(); self.nodes.len()];
         for (index, group) in self.groups.iter().enumerate() {
@@ -183,8 +193,9 @@ impl PlannerState<'_> {
         }
     }
 
-    /// Finds a chain of transfers that moves one leadership from `source` to a node with at least
-    /// two fewer. If there is none, marks all visited nodes as exhausted.
+    /// Finds a chain of leadership transfers from the node `source` to a node that leads at least
+    /// two fewer groups. If there is no such chain, marks all visited nodes in `is_exhausted`, so
+    /// that later searches skip them.
     fn find_transfer_path(
         &self,
         source: NodeIndex,

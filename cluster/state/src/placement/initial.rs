@@ -38,7 +38,8 @@ pub fn initial_placement(
         nodes: nodes.iter().map(available_node).collect(),
         groups: draft.into_iter().enumerate().map(shard).collect(),
     };
-    // Round-robin placement is not enough if zones differ in size, so let the planner finish it.
+    // Assigning replicas round-robin gives an uneven result if the availability zones differ in
+    // size. Run the placement planner to correct that.
     run_to_completion(&mut view);
     view.groups.into_iter().map(|group| group.target).collect()
 }
@@ -56,16 +57,18 @@ fn interleave_zones(nodes: &[(NodeId, String)]) -> Vec<NodeId> {
     ranked.into_iter().map(|(_, _, id)| id).collect()
 }
 
-/// Assigns replicas round-robin. The result is optimal without zones, and a good starting point
-/// with them.
+/// Assigns the replicas of each shard to nodes in round-robin order. The result is optimal in a
+/// cluster without availability zones. With zones, it is a good starting point for the placement
+/// planner.
 fn round_robin(nodes: &[NodeId], shards: usize, replicas: usize) -> Vec<Vec<NodeId>> {
     let count = nodes.len();
     let replica_count = replicas.min(count);
     (0..shards)
         .map(|shard| {
             let leader = shard % count;
-            // Shift the followers by one in each round, so that a dead node's leaderships are
-            // spread evenly over the other nodes.
+            // Each time the leaders have cycled through all nodes, shift the choice of followers by
+            // one node. If a node fails, its leaderships are then spread evenly over the other
+            // nodes.
             let shift = (shard / count) % (count - 1).max(1);
             let follower = |rank: usize| {
                 let step = 1 + (rank + shift) % (count - 1).max(1);

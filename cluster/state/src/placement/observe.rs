@@ -39,7 +39,7 @@ pub fn observe(
     replicas: u8,
 ) -> ClusterView {
     let node = |member: &Member| {
-        // An invited node may never join, so ignore it until it does.
+        // Place no replicas on a node that is only invited, because it may never join.
         if member.state == MemberState::Invited {
             return None;
         }
@@ -56,8 +56,8 @@ pub fn observe(
     let staying = nodes.iter().filter(|node| node.status != PlacementStatus::Leaving).count();
     let voters = match usable.count() {
         METADATA_VOTERS.. => METADATA_VOTERS,
-        // Shrink the metadata group if necessary, so that it does not block the removal of a node
-        // that the shards do not need.
+        // Use fewer metadata voters if too few nodes will stay in the cluster. Otherwise, the
+        // metadata group could prevent the removal of a node that no shard needs.
         _ => SMALL_CLUSTER_METADATA_VOTERS.min(staying.max(usize::from(replicas))),
     };
     let metadata = group(METADATA_GROUP, &topology.metadata, voters, 0);

@@ -5,8 +5,8 @@ use super::{
     view::{ClusterView, PlacementStep, PlannerLimits},
 };
 
-/// Maximum number of rounds when planning to completion. Each round advances every group by one
-/// step and groups need only a few, so this is just a safety limit.
+/// Maximum number of planning rounds in `run_to_completion`. Each round can change every Raft group
+/// once, and a group needs only a few changes. The limit only protects against an endless loop.
 const MAX_ROUNDS: usize = 64;
 
 /// Returns the next placement steps, with the most urgent first.
@@ -19,15 +19,16 @@ pub fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementStep> {
     planner.steps
 }
 
-/// Returns the number of moves still needed after those in progress, assuming that the cluster does
-/// not change.
+/// Returns the number of replica moves that will still be needed after the current moves finish,
+/// assuming that the cluster does not change.
 pub fn count_remaining_moves(view: &ClusterView) -> usize {
     let mut view = view.clone();
     settle_all(&mut view);
     run_to_completion(&mut view)
 }
 
-/// Plans and applies steps until none are left. Returns the number of replica moves.
+/// Plans placement changes and applies them to `view` until no more are needed. Returns the number
+/// of replica moves.
 pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
     let mut moves = 0;
     for _ in 0..MAX_ROUNDS {
@@ -37,7 +38,8 @@ pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
         }
         moves += steps.iter().filter(|step| step.reason.moves_replicas()).count();
         let groups = &mut view.groups;
-        // Steps are not in group order, so look each group up by id.
+        // The planner does not return its steps in the order of `groups`, so build a map from group
+        // id to position.
         let positions: std::collections::BTreeMap<_, _> =
             groups.iter().enumerate().map(|(position, group)| (group.group, position)).collect();
         for step in steps {
@@ -48,7 +50,7 @@ pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
     moves
 }
 
-/// Marks every group as having reached its target.
+/// Updates `view` as if every Raft group had finished moving to its desired nodes.
 fn settle_all(view: &mut ClusterView) {
     for group in &mut view.groups {
         group.voters.clone_from(&group.target);
@@ -67,7 +69,8 @@ fn plan_repairs(planner: &mut PlannerState<'_>) {
         (*fault_tolerance, *reason, *index)
     });
     for (_, _, index) in needed {
-        // Earlier steps have changed the loads, so plan this repair again.
+        // Repairs that were planned earlier in this loop have changed the number of replicas per
+        // node. Plan this group's repair again with the current numbers.
         let is_moving = !planner.groups[index].is_settled;
         if (is_moving || planner.can_move())
             && let Some((target, reason)) = planner.plan_repair(index)

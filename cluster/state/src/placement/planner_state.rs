@@ -1,7 +1,7 @@
-//! The planner's working state.
+//! The working state of the planner that assigns replicas to nodes.
 //!
-//! Nodes, zones and groups are referenced by index. The load counts include the steps planned so
-//! far.
+//! Nodes, availability zones and Raft groups are referenced by index. The numbers of replicas and
+//! leaders per node include the changes that have been planned so far.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct PlannerNode {
     pub(super) load: usize,
     /// Number of groups that prefer the node as leader.
     pub(super) leader_count: usize,
-    /// Number of replicas that are moving to the node.
+    /// Number of replicas that are being copied to this node and are not voters yet.
     pub(super) incoming: usize,
 }
 
@@ -46,20 +46,23 @@ pub(super) struct PlannerGroup {
     pub(super) voters: Vec<NodeIndex>,
     pub(super) joining: Vec<NodeIndex>,
     pub(super) is_settled: bool,
-    /// Whether the current plan has changed the group's target.
+    /// Whether the plan that is being built has already changed which nodes should host or lead
+    /// this group.
     pub(super) is_changed: bool,
 }
 
-/// An indexed copy of the cluster view, updated with each planned step.
+/// The placement planner's working copy of the cluster's nodes and Raft groups. It is updated after
+/// each planned change.
 pub(super) struct PlannerState<'a> {
     view: &'a ClusterView,
     pub(super) limits: PlannerLimits,
     pub(super) nodes: Vec<PlannerNode>,
     pub(super) groups: Vec<PlannerGroup>,
     pub(super) zones: usize,
-    /// Number of nodes that may host replicas, including cordoned ones.
+    /// Number of nodes that may keep their replicas. This includes nodes that currently accept no
+    /// new replicas, for example because they are draining.
     pub(super) usable: usize,
-    /// Number of groups that are moving.
+    /// Number of Raft groups whose replicas are being moved between nodes.
     pub(super) moving: usize,
     pub(super) steps: Vec<PlacementStep>,
 }
@@ -83,7 +86,8 @@ impl<'a> PlannerState<'a> {
                 incoming: 0,
             });
         }
-        // Treat a node that is missing from the view as lost, and put it in a separate zone.
+        // A group may list a node that the cluster view does not contain. Treat such a node as
+        // lost, and put it in an availability zone that no known node uses.
         let unknown_zone = zones.len();
         let mut find = |nodes: &mut Vec<PlannerNode>, id: &NodeId| {
             *index.entry(*id).or_insert_with(|| {
@@ -137,17 +141,20 @@ impl<'a> PlannerState<'a> {
         }
     }
 
-    /// Returns `true` if the limits allow one more group to move.
+    /// Returns `true` if one more Raft group may start to move a replica without exceeding the
+    /// limit on concurrent moves.
     pub(super) fn can_move(&self) -> bool {
         self.moving < self.limits.max_moving
     }
 
-    /// Returns `true` if `node` can receive one more replica now.
+    /// Returns `true` if a replica may start to move to `node` now. The node must be live,
+    /// available, and below its limit on incoming replicas.
     pub(super) fn can_receive(&self, node: NodeIndex) -> bool {
         self.nodes[node].is_ready() && self.nodes[node].incoming < self.limits.max_incoming
     }
 
-    /// Returns the number of `replicas` in each zone.
+    /// Counts how many of the given replicas are in each availability zone. The result is indexed
+    /// by zone.
     pub(super) fn zone_counts(&self, replicas: &[NodeIndex]) -> Vec<usize> {
         let mut counts = vec![0; self.zones];
         for node in replicas {
@@ -161,8 +168,12 @@ impl<'a> PlannerState<'a> {
         replicas.iter().filter(|node| self.nodes[**node].is_live).count()
     }
 
-    /// Returns `true` if the group is settled, fully replicated on live and usable nodes, and
-    /// unchanged by this plan. Only such groups move for balancing.
+    /// Returns `true` if a Raft group may be moved to balance the cluster. All of these conditions
+    /// must hold:
+    ///
+    /// - No membership change is in progress, and the current plan has not changed the group.
+    /// - The group has the right number of replicas.
+    /// - All of its replicas are on live nodes that may keep them.
     pub(super) fn is_stable(&self, group: &PlannerGroup) -> bool {
         let is_healthy = |node: &NodeIndex| {
             let node = &self.nodes[*node];
@@ -174,8 +185,11 @@ impl<'a> PlannerState<'a> {
             && group.target.iter().all(is_healthy)
     }
 
-    /// Returns `target` without `removed` and with `added` appended. If the preferred leader is
-    /// removed, the ready node with the fewest leaderships replaces it.
+    /// Returns a copy of the node list `target`, without the node `removed` and with the node
+    /// `added` at the end.
+    ///
+    /// The first node in the list is the preferred leader. If that node is removed, the live and
+    /// available node that leads the fewest groups moves to the front.
     pub(super) fn swap_replica(
         &self,
         target: &[NodeIndex],
@@ -195,7 +209,8 @@ impl<'a> PlannerState<'a> {
         changed
     }
 
-    /// Records a step that changes a group's target, and updates the load counts.
+    /// Adds a step to the plan that assigns a Raft group to the nodes in `target`. Also updates the
+    /// numbers of replicas and leaders per node.
     pub(super) fn set_target(
         &mut self,
         group: GroupIndex,
@@ -220,7 +235,8 @@ impl<'a> PlannerState<'a> {
                 self.nodes[*node].incoming += 1;
             }
         }
-        // An unsettled group is already counted as moving.
+        // Count the group as moving, unless it was already counted because an earlier membership
+        // change is still in progress.
         self.moving += usize::from(reason.moves_replicas() && entry.is_settled);
         self.steps.push(PlacementStep {
             group: self.view.groups[group].group,

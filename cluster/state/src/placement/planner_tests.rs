@@ -63,7 +63,8 @@ impl ClusterView {
         group.is_settled = same_nodes(&group.target, &group.voters);
     }
 
-    /// Makes the group's voters match its target.
+    /// Simulates that a Raft group completes its membership change, so that its desired nodes
+    /// become its voters.
     fn settle(&mut self, index: usize) {
         let group = &mut self.groups[index];
         group.voters.clone_from(&group.target);
@@ -107,7 +108,8 @@ fn replicas_of_lost_node_are_replaced_in_same_zone() {
     let steps = plan(&view, PlannerLimits::REPAIRS_ONLY);
     assert_eq!(reasons(&steps), [MoveReason::Replace, MoveReason::Replace]);
     assert_eq!(ids(&steps[0]), [1, 2, 4]);
-    // The lost node was the preferred leader, so a replica that has the data replaces it.
+    // The lost node was the preferred leader of the second group. The new preferred leader must be
+    // a node that already has the group's data.
     assert_eq!(ids(&steps[1]), [2, 1, 4]);
 }
 
@@ -241,8 +243,9 @@ fn replicas_spread_into_unused_zone() {
 
 #[test]
 fn multi_hop_path_balances_when_single_move_cannot() {
-    // Node 1 is overloaded, but most of its groups already have a replica in zone b, on node 2.
-    // Only a group without one can move to node 3, which is also in zone b.
+    // Node 1 has too many replicas, and node 3 has none. Node 3 is in zone b, but most groups on
+    // node 1 already have a replica in that zone, on node 2. Only the other groups can move from
+    // node 1 to node 3.
     let mut view =
         view(&["a", "b", "b", "d"], &[&[1, 2], &[1, 2], &[1, 2], &[1, 4], &[4, 1], &[4, 2]]);
     for group in &mut view.groups {
@@ -310,7 +313,8 @@ fn single_replica_group_grows_to_two_while_moving() {
     assert_eq!(on_first, 2);
 }
 
-/// Returns the costs that planning must reduce, with the most important first.
+/// Returns four measures of how bad a replica placement is, with the most important first:
+/// misplaced replicas, imbalance across zones, imbalance of replicas, and imbalance of leaders.
 fn cost(view: &ClusterView) -> [usize; 4] {
     let usable = |id: &NodeId| {
         matches!(view.status(id), PlacementStatus::Available | PlacementStatus::Cordoned)
@@ -338,7 +342,8 @@ fn cost(view: &ClusterView) -> [usize; 4] {
     [misplaced, zone_skew, squares(&loads), squares(&leader_counts)]
 }
 
-/// Checks the invariants that every step must preserve.
+/// Checks that one planned placement change is safe. For example, it must change at most one
+/// replica and keep a majority of the group on live nodes.
 fn check_step(view: &ClusterView, step: &PlacementStep) -> Result<(), TestCaseError> {
     let group = view.groups.iter().find(|group| group.group == step.group).unwrap();
     let target: BTreeSet<_> = step.target.iter().collect();
@@ -405,7 +410,8 @@ fn any_view(
     })
 }
 
-/// Plans and settles groups in random order until no work is left, and checks every step.
+/// Repeatedly plans placement changes and completes them for a random Raft group, until no more
+/// changes are needed. Checks that every planned change is safe.
 fn converge(
     view: &mut ClusterView,
     limits: PlannerLimits,
@@ -440,7 +446,8 @@ fn converge(
     Err(TestCaseError::fail("planning did not converge"))
 }
 
-/// Plans without limits until no work is left, and asserts that each plan lowers the cost.
+/// Plans placement changes, without limits on concurrent moves, until no more are needed. Asserts
+/// that each plan improves the placement, as measured by `cost`.
 fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
     for _ in 0..200 {
         let before = cost(view);
@@ -461,8 +468,8 @@ fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
     Err(TestCaseError::fail("planning did not converge"))
 }
 
-/// Returns the lowest possible sum of squared per-zone counts for `desired` replicas in zones of
-/// these sizes.
+/// Returns the score of the most even way to spread `desired` replicas over availability zones that
+/// have `sizes` nodes. The score is the sum of the squared number of replicas in each zone.
 fn min_zone_skew(sizes: &[usize], desired: usize) -> usize {
     let mut counts = vec![0; sizes.len()];
     for _ in 0..desired {
@@ -490,7 +497,8 @@ proptest! {
         let mut view = view;
         let limits = PlannerLimits { max_balancing: 3, max_moving: 4, ..PlannerLimits::BACKGROUND };
         converge(&mut view, limits, seed)?;
-        // Every group that can be repaired must have been repaired.
+        // If a group still has a majority of live voters, its lost replicas must have been
+        // replaced, unless no other node is available.
         let is_free = |node: &&NodeView| node.status == PlacementStatus::Available;
         let available = view.nodes.iter().filter(is_free).count();
         for group in &view.groups {
@@ -528,7 +536,8 @@ proptest! {
             let zone_skew: usize = zones.values().map(|count| count * count).sum();
             prop_assert_eq!(zone_skew, min_zone_skew(&sizes, desired), "{:?}", group);
         }
-        // With zones of equal size, replicas and leaders must be spread evenly.
+        // If all availability zones have the same number of nodes, the numbers of replicas and of
+        // leaders may differ by at most 1 between nodes.
         if sizes.iter().all(|size| *size == sizes[0]) {
             prop_assert!(spread(&view, |group| group.voters.clone()) <= 1, "{:?}", view.groups);
             prop_assert!(spread(&view, |group| vec![group.target[0]]) <= 1, "{:?}", view.groups);

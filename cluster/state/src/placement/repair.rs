@@ -6,14 +6,15 @@ use super::{
     view::{MoveReason, PlacementStatus},
 };
 
-/// A group's next target and the reason for the change.
+/// The nodes that should host a Raft group next, and the reason for changing them.
 pub(super) type Change = (Vec<NodeIndex>, MoveReason);
 
 impl PlannerState<'_> {
     /// Returns the next change needed to give a group the right number of replicas on usable nodes.
     pub(super) fn plan_repair(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
-        // A move to a lost or leaving node may never finish.
+        // Normally, wait until the group's current replica move has finished. Do not wait if the
+        // replica is moving to a lost or leaving node, because that move may never finish.
         let is_blocked = || group.joining.iter().any(|node| !self.nodes[*node].is_usable());
         if group.is_changed || group.target.is_empty() || !(group.is_settled || is_blocked()) {
             return None;
@@ -49,7 +50,8 @@ impl PlannerState<'_> {
         None
     }
 
-    /// Plans the replacement of the replica on node `old`.
+    /// Plans how to replace a Raft group's replica on the node `old`, which is lost or leaving the
+    /// cluster.
     fn plan_replacement(
         &self,
         group: &PlannerGroup,
@@ -59,25 +61,32 @@ impl PlannerState<'_> {
         let remaining = self.swap_replica(&group.target, Some(old), None);
         let is_usable = |node: &&NodeIndex| self.nodes[**node].is_usable();
         if remaining.iter().filter(is_usable).count() >= group.desired_replicas {
-            // The group has enough replicas without the old one.
+            // The group has enough replicas without the one on node `old`, so remove that replica
+            // without adding another.
             return Some((remaining, reason));
         }
         let mut outgoing = group.voters.iter().filter(|node| !group.target.contains(node));
         if let Some(previous) = outgoing.find(|node| is_usable(node) && self.nodes[**node].is_live)
         {
-            // Cancel the move, because the previous voter still has the data.
+            // The group was moving a replica away from a node that is still healthy and still has
+            // the data. Cancel that move and use the node again.
             return Some((self.swap_replica(&group.target, Some(old), Some(*previous)), reason));
         }
-        // If no other node is available, keep the old replica instead of shrinking the group.
+        // If no node can take a new replica, plan no change. Keeping the replica on node `old` is
+        // better than making the group smaller.
         let new = self.choose_node(group, &remaining)?;
-        // With one or two voters, a single voter is not a minority. Add the new replica first and
-        // remove the old one later.
+        // One step may replace only a minority of the voters, which is impossible with one or two
+        // voters. In that case, add the new replica now and remove the old replica later.
         let old = (group.voters.len() > 2 || group.joining.contains(&old)).then_some(old);
         Some((self.swap_replica(&group.target, old, Some(new)), reason))
     }
 
-    /// Chooses the node for a new replica: the least loaded node in the zone with the fewest
-    /// `remaining` replicas. Returns `None` if no such node can receive one now.
+    /// Chooses the node for a group's new replica. `remaining` lists the replicas that the group
+    /// keeps.
+    ///
+    /// Prefers the availability zone with the fewest of those replicas, and within that zone the
+    /// node with the fewest replicas in total. Returns `None` if no node in such a zone can receive
+    /// a replica now.
     fn choose_node(&self, group: &PlannerGroup, remaining: &[NodeIndex]) -> Option<NodeIndex> {
         let counts = self.zone_counts(remaining);
         let is_candidate = |node: &NodeIndex| {
@@ -96,7 +105,9 @@ impl PlannerState<'_> {
         })
     }
 
-    /// Chooses the replica to remove from a group that has too many.
+    /// Chooses the replica to remove from a Raft group that has too many replicas. Prefers a
+    /// replica on a node that is down, and then one in the zone that has the most of the group's
+    /// replicas.
     fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
         let counts = self.zone_counts(&group.target);
         group.target.iter().copied().max_by_key(|index| {
@@ -118,8 +129,8 @@ impl PlannerState<'_> {
             (counts[node.zone], node.load, node.id)
         })?;
         if counts[self.nodes[old].zone] < 2 {
-            // With at most one replica in the zone, no swap can improve the spread, so skip the
-            // search.
+            // No availability zone has more than one of the group's replicas. No move can spread
+            // them better, so do not search for a new node.
             return None;
         }
         let remaining = self.swap_replica(&group.target, Some(old), None);
@@ -132,8 +143,9 @@ impl PlannerState<'_> {
         self.is_safe(group, &change.0).then_some(change)
     }
 
-    /// Returns `true` if the group keeps a live majority before and after the change, and at most a
-    /// minority of its voters is replaced.
+    /// Returns `true` if it is safe to move a Raft group to the nodes in `target`. A majority of
+    /// its replicas must be on live nodes both before and after the change. The change may also
+    /// replace only a minority of the voters.
     pub(super) fn is_safe(&self, group: &PlannerGroup, target: &[NodeIndex]) -> bool {
         let dropped = group.voters.iter().filter(|node| !target.contains(node)).count();
         let adds_voter = target.iter().any(|node| !group.voters.contains(node));
@@ -150,8 +162,8 @@ impl PlannerState<'_> {
             && (!adds_voter || dropped * 2 < group.voters.len())
     }
 
-    /// Returns how many more voters the group can lose. Groups with lower values are repaired
-    /// first.
+    /// Returns how many more voters of a Raft group can fail before the group loses its quorum.
+    /// Groups with lower values are repaired first.
     pub(super) fn fault_tolerance(&self, index: GroupIndex) -> usize {
         let voters = &self.groups[index].voters;
         self.count_live(voters).saturating_sub(voters.len() / 2 + 1)

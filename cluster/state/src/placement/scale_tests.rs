@@ -40,7 +40,8 @@ fn large_cluster() -> ClusterView {
 fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     let steps = plan(view, limits);
     for step in &steps {
-        // Groups are ordered by id, so the id is also the index.
+        // In this test, the groups are stored in order of their ids, so a group's id is also its
+        // index in `view.groups`.
         let group = &mut view.groups[step.group.0 as usize];
         group.target.clone_from(&step.target);
         let is_new = |id: &&NodeId| !group.voters.contains(id);
@@ -50,7 +51,8 @@ fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     steps.len()
 }
 
-/// Settles the groups whose new replicas are on live nodes.
+/// Simulates that replica moves finish. A group's moves finish only if all of its new replicas are
+/// on live nodes.
 fn settle(view: &mut ClusterView) {
     let live: Vec<_> = view.nodes.iter().filter(|node| node.is_live).map(|node| node.id).collect();
     for group in &mut view.groups {
@@ -62,7 +64,8 @@ fn settle(view: &mut ClusterView) {
     }
 }
 
-/// Plans and settles until no work is left. Returns the number of rounds.
+/// Repeatedly plans placement changes and completes them, until no more are needed. Returns the
+/// number of planning rounds.
 fn converge(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     for round in 0..4000 {
         if plan_and_apply(view, limits) == 0 && view.groups.iter().all(|group| group.is_settled) {
@@ -115,7 +118,8 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
         "a new cluster should need no steps"
     );
 
-    // Four nodes in different zones fail while one joins. A fifth fails during the repair.
+    // Four nodes in different zones fail while a new node joins. Later, while the lost replicas are
+    // being replaced, a fifth node fails.
     mark_lost(&mut view, [7, 23, 49, 86].into_iter());
     view.nodes.extend(nodes(101..=101).into_iter().map(available_node));
     let quorate: Vec<bool> = view
@@ -136,7 +140,8 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
         }
     }
 
-    // After all nodes return, the remaining groups recover and the cluster becomes balanced.
+    // Bring all failed nodes back. The groups that could not be repaired must then recover, and the
+    // cluster must become balanced.
     for node in &mut view.nodes {
         node.is_live = true;
         node.status = PlacementStatus::Available;

@@ -3,8 +3,9 @@
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-/// Maximum number of groups that move concurrently. Each move copies the group's rows over the bulk
-/// connections and blocks log purging. More concurrency would not finish sooner.
+/// Maximum number of Raft groups that move replicas at the same time. Each move copies the group's
+/// rows over the connections for bulk data, and prevents the Raft log from being purged. With more
+/// concurrent moves, the whole work would not finish sooner.
 const MAX_MOVING_GROUPS: usize = 16;
 /// Maximum number of replicas moving to one node concurrently. One can stream a snapshot while the
 /// other catches up.
@@ -25,8 +26,8 @@ pub enum PlacementStatus {
     Cordoned,
     /// The node is being removed, so all its replicas must move away.
     Leaving,
-    /// The node has been unreachable for so long that its replicas are recreated on other nodes, if
-    /// any are available.
+    /// The node has been unreachable for so long that it is considered lost. Its replicas are
+    /// recreated on other nodes, if any nodes are available.
     Lost,
 }
 
@@ -57,17 +58,18 @@ pub struct GroupView {
     pub group: GroupId,
     /// Desired number of replicas, if the cluster has enough nodes.
     pub desired_replicas: usize,
-    /// The load that one replica adds to its node. It is 0 for the metadata group, which is not
-    /// balanced.
+    /// How much one replica of this group counts when the planner balances replicas across nodes.
+    /// It is 0 for the metadata group, which balancing ignores.
     pub weight: usize,
     /// The nodes that should host the group, with the preferred leader first.
     pub target: Vec<NodeId>,
     /// The group's last reported voters.
     pub voters: Vec<NodeId>,
-    /// Target nodes whose replica is not a voter yet, including nodes on which an older incarnation
-    /// still is.
+    /// The nodes that should host the group but whose new replica is not a voter yet. This includes
+    /// a node whose old, discarded replica is still listed as a voter.
     pub joining: Vec<NodeId>,
-    /// Whether the voters are known to match the target.
+    /// Whether the group's voters are known to be exactly the desired replicas, so that no
+    /// membership change is in progress.
     pub is_settled: bool,
 }
 
@@ -85,7 +87,8 @@ pub struct ClusterView {
 pub struct PlannerLimits {
     /// Maximum number of groups that move concurrently.
     pub max_moving: usize,
-    /// Balancing moves start only while fewer than this many groups are moving.
+    /// Limits the replica moves that only serve to balance the cluster. Such a move starts only
+    /// while fewer than this many Raft groups are moving replicas.
     pub max_balancing: usize,
     /// Maximum number of replicas moving to one node concurrently.
     pub max_incoming: usize,
@@ -101,12 +104,15 @@ impl PlannerLimits {
         max_incoming: MAX_INCOMING_REPLICAS,
         max_leader_changes: MAX_LEADER_CHANGES,
     };
-    /// Limits for a rebalance that an operator has requested.
+    /// Limits on concurrent replica moves while a rebalance that an operator requested is running.
+    /// They allow more balancing moves than the default limits.
     pub const REBALANCE: Self = Self { max_balancing: MAX_MOVING_GROUPS, ..Self::BACKGROUND };
-    /// Limits that allow repairs but no balancing.
+    /// Planner limits that allow the replica moves needed to repair Raft groups, but no moves or
+    /// leader changes that only balance the cluster.
     pub const REPAIRS_ONLY: Self =
         Self { max_balancing: 0, max_leader_changes: 0, ..Self::BACKGROUND };
-    /// No limits. Used to place a new cluster and to count the remaining moves.
+    /// Allows any number of concurrent replica moves and leader changes. Used to compute the
+    /// placement of a new cluster, and to count the remaining replica moves.
     pub const UNLIMITED: Self = Self {
         max_moving: usize::MAX,
         max_balancing: usize::MAX,

@@ -59,7 +59,7 @@ pub enum RecoveryCommand {
         /// The hash of the recovery code.
         #[serde(with = "serde_bytes")]
         code: [u8; 32],
-        /// The new phone's registration.
+        /// The request that registers the device on the new phone.
         register: Register,
     },
 }

@@ -1,6 +1,8 @@
-//! Raft commands for entities, and their outcomes.
+//! Raft commands that change entities, and their outcomes. An entity is a named set of rows that
+//! change together, such as an account.
 //!
-//! Replicas only write and delete rows. No application code runs when these commands are applied.
+//! When replicas apply these commands, they only write and delete rows. They run no application
+//! code.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -14,10 +16,12 @@ use crate::{
     model::{ShardId, Slot, UploadedBlob},
 };
 
-/// An entity's id together with the slot that stores it.
+/// The location of an entity (a named set of rows, such as an account): its id, and the slot (a
+/// partition of the key space) that stores it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntityAddress {
-    /// The entity's slot, derived from its key with the cluster's routing key.
+    /// The partition of the key space that stores the entity. It is computed by hashing the
+    /// entity's key with the cluster's routing key.
     pub slot: Slot,
     /// The entity's kind and key.
     pub id: EntityId,
@@ -26,14 +30,16 @@ pub struct EntityAddress {
 /// A change to a shard's entities.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum EntityCommand {
-    /// Changes one entity, provided that its version still matches the version that was read.
+    /// Changes one entity (a named set of rows), provided that the entity still has the version
+    /// that the proposer read.
     Change(EntityChange),
     /// Receives messages from another shard, exactly once and in sequence order.
     #[serde(rename = "Arrive")]
     Receive {
         /// The sending shard.
         from: ShardId,
-        /// The sending shard's outbox epoch.
+        /// The generation of the sending shard's sequence numbers. It changes when that shard
+        /// resumes from an older state.
         epoch: OutboxEpoch,
         /// The sequence number of the first message.
         first_seq: u64,
@@ -45,7 +51,7 @@ pub enum EntityCommand {
     TruncateOutbox {
         /// The destination shard.
         to: ShardId,
-        /// The sequence number of the last message to delete.
+        /// The sequence number of the last message to delete from the outbox.
         last_seq: u64,
     },
     /// Moves a failing message from an entity's inbox to the dead letters, which unblocks later
@@ -63,8 +69,9 @@ pub enum EntityCommand {
         /// A description of the failure for operators.
         detail: String,
     },
-    /// Starts a new outbox epoch. This is needed when a shard resumes from an older state than
-    /// other shards may have seen.
+    /// Starts a new generation (epoch) of sequence numbers for messages to other shards. This is
+    /// needed when a shard resumes from an older state, because other shards may already have seen
+    /// the numbers that it will assign next.
     #[serde(rename = "BeginEpoch")]
     StartEpoch,
     /// Retries or drops dead letters at an operator's request.
@@ -77,15 +84,19 @@ pub enum EntityCommand {
     },
 }
 
-/// A generation of sequence numbers for messages from one shard to another.
+/// A generation (epoch) of the sequence numbers that one shard assigns to its messages for another
+/// shard.
 ///
-/// A new epoch starts when the sending shard resumes from an older state, because it then reuses
-/// sequence numbers for different messages.
+/// A new epoch starts when the sending shard resumes from an older state, such as a backup. The
+/// shard then reuses sequence numbers for different messages, and the epoch lets the receiving
+/// shard detect that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutboxEpoch {
-    /// The epoch number, which increases with each new epoch.
+    /// A counter that increases each time the sending shard starts a new generation of sequence
+    /// numbers.
     pub number: u64,
-    /// The last sequence number of the previous epoch, according to the sending shard's state.
+    /// The last sequence number that the sending shard had assigned before this generation of
+    /// numbers began, according to the state from which the shard resumed.
     pub previous_last_seq: u64,
 }
 
@@ -95,7 +106,7 @@ pub struct OutboxEpoch {
 pub struct EntityChange {
     /// The entity to change.
     pub entity: EntityAddress,
-    /// The request or inbox message that caused the change.
+    /// What caused this change to the entity: a request, or a message from the entity's inbox.
     pub cause: ChangeCause,
     /// The response to store for duplicate requests. With `None`, the command only checks for
     /// duplicates and conflicts and writes nothing.
@@ -104,19 +115,22 @@ pub struct EntityChange {
     pub read_version: Option<u64>,
     /// Rows to write. A value of `None` deletes the row.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// Increments to apply to counter rows.
+    /// Amounts to add to those rows of the entity that hold counters.
     pub increments: Vec<Increment>,
     /// Timers to set or cancel.
     pub timers: Vec<TimerUpdate>,
     /// Messages to send, each with its destination shard (`None` for this shard).
     pub messages: Vec<(Option<ShardId>, RoutedMessage)>,
-    /// Blobs to attach, each with the key of the row that will own it.
+    /// Uploaded blobs (data too large for the Raft log) to attach to the entity. Each comes with
+    /// the key of the row that will reference it.
     pub blobs: Vec<(Bytes, UploadedBlob)>,
-    /// The address of this shard's index for the entity's kind, and the update to apply to it.
+    /// An update to the index that this shard keeps for all entities of the same kind, together
+    /// with the address of that index.
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
 }
 
-/// A message routed to an entity or mailbox, in this shard or another shard.
+/// A message that a shard forwards internally, to a device's mailbox or to an entity (a replicated
+/// application object). The destination may be in the same shard or in another shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RoutedMessage {
     /// A message for an entity's inbox.
@@ -135,19 +149,21 @@ pub enum RoutedMessage {
     LinkedCopy(Box<LinkedCopy>),
 }
 
-/// The result of applying an [`EntityCommand`].
+/// The result of applying an [`EntityCommand`], which changes replicated application objects
+/// (entities).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntityOutcome {
     /// The result of [`EntityCommand::Change`].
     Change(CommitOutcome),
-    /// The result of [`EntityCommand::Receive`], which acknowledges the messages received so far.
+    /// The result of [`EntityCommand::Receive`]. It tells the sending shard up to which sequence
+    /// number its messages have arrived.
     #[serde(rename = "Arrived")]
     Received {
         /// The last sequence number received from the sending shard.
         last_seq: u64,
     },
-    /// The messages were ignored because this shard has already seen a later epoch from the sending
-    /// shard.
+    /// The messages were ignored because they have outdated sequence numbers. This shard has
+    /// already seen a later generation (epoch) of sequence numbers from the sending shard.
     #[serde(rename = "EpochOver")]
     StaleEpoch,
     /// The command was applied and has no result value.
@@ -187,7 +203,8 @@ impl EntityCommand {
 }
 
 impl EntityChange {
-    /// Returns the keys and feed payloads that the change writes to the index.
+    /// Returns the byte strings that this change writes to the index of entities: the index keys,
+    /// followed by the payloads that it publishes to the index's feed.
     pub(crate) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
         indexing

@@ -100,16 +100,17 @@ pub enum Command {
         /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// Advances shard time and removes up to `limit` expired messages. Then fires up to `limit`
-    /// entity timers that are due.
+    /// Advances the shard's replicated clock and removes up to `limit` expired messages. Then fires
+    /// up to `limit` due timers of entities (replicated application objects, such as accounts).
     Expire {
-        /// Maximum number of messages to expire.
+        /// Maximum number of expired messages that this command removes.
         limit: u32,
     },
-    /// Changes the shard's entities. The payload is boxed to keep `Command` small.
+    /// Changes the shard's entities (replicated application objects, such as accounts). The payload
+    /// is boxed to keep `Command` small.
     Entities(Box<EntityCommand>),
-    /// Records the first use of an API key. If the device never proved its public key, its other
-    /// API keys are revoked.
+    /// Records the first use of an API key. If the device has never signed a registration, this
+    /// command also revokes the device's other API keys.
     UseKey {
         /// The device's mailbox.
         mailbox: MailboxKey,
@@ -119,12 +120,16 @@ pub enum Command {
     /// Reassigns a device id to a new public key at an operator's request, and revokes the device's
     /// API keys.
     ///
-    /// Has no effect if the new key was registered after the request. If `requested_ms` is 0, the
-    /// command only reserves an id that is free.
+    /// Has no effect if the device was already registered with the new public key after the
+    /// operator made the request. If `requested_ms` is 0, the command never takes the id from an
+    /// existing owner: it only reserves a free id for the public key.
     #[serde(rename = "Release")]
     ReleaseDevice(ReleaseDevice),
-    /// Stores a message for a device id that appears to be unregistered. Such a mailbox has a small
-    /// quota, and its messages expire after a day. The payload is boxed to keep `Command` small.
+    /// Stores a message for a device id that the leader found to be unregistered. The mailbox of
+    /// such an id has a small quota, and its messages expire after a day.
+    ///
+    /// This older form of the command does not limit each sender's share of the mailbox. The
+    /// payload is boxed to keep `Command` small.
     #[serde(rename = "EnqueueForNobody")]
     EnqueueUnregisteredLegacy(Box<Enqueue>),
     /// Changes which senders a mailbox accepts. The payload is boxed to keep `Command` small.
@@ -155,20 +160,24 @@ pub enum Command {
     /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of
     /// the mailbox. Requires the feature `UnregisteredShares`.
     EnqueueUnregistered(Box<Enqueue>),
-    /// Marks pending messages as retained after an early WebSocket Pong confirmed them. This
-    /// command is idempotent and requires the feature `RetainedMessages`.
+    /// Stops pushing the given messages, but keeps them readable over REST for a limited time. Used
+    /// when only an automatic WebSocket Pong has confirmed the messages.
+    ///
+    /// This command is idempotent and requires the feature `RetainedMessages`.
     Retain {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
         /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
-        /// The retention time, in milliseconds of shard time.
+        /// How long the messages stay readable over REST, in milliseconds on the shard's replicated
+        /// clock.
         retention_ms: u64,
     },
-    /// Records that an operator accepted the loss of these blobs (idempotent). Requires
-    /// `Feature::LostBlobs`.
+    /// Records that an operator accepted the loss of these blobs (large files or messages). This
+    /// command is idempotent and requires `Feature::LostBlobs`.
     WriteOffBlobs(Vec<heliograph_storage::BlobId>),
-    /// Records, confirms or resets a jump of the wall clock.
+    /// Records that the nodes' wall clocks have jumped. The command can also accept the new time as
+    /// the shard's date: it confirms a forward jump, or resets the date after a backward jump.
     Clock(ClockCommand),
 }
 
@@ -241,14 +250,16 @@ pub struct Register {
     /// The rules that decide whether an existing device may register again.
     #[serde(default, skip_serializing_if = "RegistrationRules::is_legacy")]
     pub policy: RegistrationRules,
-    /// Whether to clear the contacts and push setting when a signed registration takes the id from
-    /// an unproven owner. Never set under the legacy rules. Requires the feature
-    /// `OwnerChangeReset`.
+    /// Whether to clear the mailbox's contacts and push notification setting if this registration
+    /// replaces the device's owner. That happens when this registration is signed and the previous
+    /// owner never signed one.
+    ///
+    /// Always `false` under `RegistrationRules::Legacy`. Requires the feature `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
 
-/// Arguments of [`Command::ReleaseDevice`].
+/// Arguments of [`Command::ReleaseDevice`], which reassigns a device id to a new public key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseDevice {
     /// The device's mailbox.
@@ -258,11 +269,12 @@ pub struct ReleaseDevice {
     /// The new owner's public key.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Time of the operator's request, in milliseconds since the Unix epoch. 0 only reserves a free
-    /// id.
+    /// Time of the operator's request, in milliseconds since the Unix epoch. The special value 0
+    /// means that the device id is reserved only if it is free, and is never taken from an existing
+    /// owner.
     pub requested_ms: u64,
-    /// Whether to clear the previous owner's contacts and push setting. Requires the feature
-    /// `OwnerChangeReset`.
+    /// Whether to clear the contacts and the push notification setting that the previous owner of
+    /// the device id stored. Requires the feature `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
@@ -274,8 +286,8 @@ pub struct UpdateContacts {
     pub mailbox: MailboxKey,
     /// The change to apply to the contact settings.
     pub change: ContactsChange,
-    /// The API key that made the request. The change is rejected if the device no longer has this
-    /// key. Requires the feature `OwnerChangeReset`.
+    /// The id of the API key that authenticated the request. If the device no longer has this key,
+    /// the contact settings are not changed. Requires the feature `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<u64>,
 }
@@ -289,8 +301,9 @@ pub enum ContactsChange {
     SetPolicy(AcceptPolicy, u64),
     /// Approves or blocks a sender. `None` removes the sender from the contact list.
     Set(u64, Option<ContactState>),
-    /// Approves a device that the mailbox's owner sent a message to. Applies only if the mailbox
-    /// accepts listed senders only and has no entry for that device.
+    /// Approves a sender automatically, because the mailbox's owner has sent a message to that
+    /// sender. Has an effect only if the mailbox accepts messages just from approved senders and
+    /// its contact list does not contain this sender yet.
     #[serde(rename = "Note")]
     AutoApprove(u64),
     /// Enables or disables push notifications for pending messages.
@@ -327,14 +340,17 @@ pub struct RotateKey {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RegistrationRules {
-    /// The rules of older releases: registering again always requires a signature.
+    /// The registration rules of older releases: an existing device can register again only with a
+    /// signed request.
     #[default]
     Legacy,
-    /// An unproven device may register again until one of its API keys is used, for example after a
-    /// lost response. If no key is used for a week, the id becomes available to any client.
+    /// A device that has never signed a registration may register again without a signature, for
+    /// example after a lost response. This is allowed until one of the device's API keys is used.
+    ///
+    /// If no API key is used for a week, the device id becomes available to any client.
     FirstUse,
-    /// The client presented one of the device's API keys, so it may get another key. The `FirstUse`
-    /// rules also apply.
+    /// The client presented one of the device's API keys, so it may get another API key without a
+    /// signature. In all other respects, the rules of the `FirstUse` variant apply.
     WithApiKey,
 }
 
@@ -447,8 +463,8 @@ impl Serialize for Enqueue {
 /// processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SendOrder {
-    /// The message's number among the connection's in-flight messages, or 0 if no message follows
-    /// it.
+    /// The number by which the next message on the same connection names this message as its
+    /// predecessor. It is 0 if no later message must wait for this one.
     pub number: u16,
     predecessor: Option<Predecessor>,
 }
@@ -459,8 +475,10 @@ pub struct SendOrder {
 struct Predecessor(#[serde(with = "serde_bytes")] [u8; 16], NonZeroU16);
 
 impl SendOrder {
-    /// Creates a send order. `predecessor` is the fingerprint and nonzero number of the preceding
-    /// message, if its outcome is still unknown.
+    /// Creates the ordering information for a message with the given `number`.
+    ///
+    /// `predecessor` identifies the message that must be processed first, by its fingerprint (hash)
+    /// and its nonzero number. Pass `None` if no earlier message is still waiting for its outcome.
     pub fn new(number: u16, predecessor: Option<(u128, u16)>) -> Self {
         let to_predecessor = |(fingerprint, number): (u128, u16)| {
             Some(Predecessor(fingerprint.to_be_bytes(), NonZeroU16::new(number)?))

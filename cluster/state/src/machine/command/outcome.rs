@@ -16,8 +16,8 @@ use crate::{
 pub enum Outcome {
     /// The device is registered and has the new API key.
     Registered,
-    /// The device id belongs to another public key, or the request did not prove ownership of an
-    /// existing device.
+    /// The request was rejected because the device id already has an owner. Either the id belongs
+    /// to another public key, or the request did not prove that it comes from the owner.
     DeviceTaken,
     /// Zero or more API keys were revoked.
     KeysRevoked {
@@ -46,22 +46,27 @@ pub enum Outcome {
     Expired {
         /// Number of messages that expired.
         count: u32,
-        /// Whether more expiry work is due.
+        /// Whether more messages or timers are already due, so that another `Expire` command is
+        /// needed.
         has_more: bool,
     },
-    /// The content exceeds [`crate::model::MAX_INLINE_CONTENT_BYTES`]. Proposers check the size
-    /// first, so this outcome only keeps a faulty proposal from stopping the shard.
+    /// The message content exceeds [`crate::model::MAX_INLINE_CONTENT_BYTES`].
+    ///
+    /// Nodes check the size before they propose a command, so this outcome should not occur. It
+    /// exists so that a bug in that check cannot stop the shard.
     TooLarge,
     /// Another API key in the same slot has this id. Retry with a different key id.
     KeyIdTaken,
-    /// The message was not stored because its predecessor has not been processed. See
-    /// [`crate::machine::SendOrder`].
+    /// The message was not stored, because an earlier message from the same connection has not been
+    /// processed yet. See [`crate::machine::SendOrder`].
     #[serde(rename = "OutOfTurn")]
     OutOfOrder,
     /// The result of a [`crate::machine::Command::Entities`] command.
     Entities(EntityOutcome),
-    /// The blob missed its deadline, was already used, or is on too few replicas. Nothing was
-    /// stored, and the blob must be uploaded again.
+    /// The command references a blob (separately uploaded data) that the shard cannot accept. The
+    /// blob's deadline has passed, its id was already used, or too few replicas store it.
+    ///
+    /// Nothing was stored, and the blob must be uploaded again.
     NotUploaded,
     /// The recipient does not accept messages from this sender.
     #[serde(rename = "NotAccepted")]
@@ -95,8 +100,9 @@ pub enum Outcome {
     /// proposing the command.
     #[serde(rename = "SenderFull")]
     SenderQuotaExceeded,
-    /// Disk space is low, and either the sender is new or the message is large. The leader returns
-    /// this outcome without proposing the command.
+    /// The message was rejected because disk space is low. This applies only to large messages and
+    /// to messages from newly registered devices. The leader returns this outcome without proposing
+    /// the command.
     #[serde(rename = "NoRoom")]
     InsufficientStorage,
     /// The device's side of the link was added or removed.
@@ -105,14 +111,16 @@ pub enum Outcome {
     /// The link was rejected because the device has the maximum number of links.
     #[serde(rename = "LinksFull")]
     TooManyLinks,
-    /// The number of blobs that [`crate::machine::Command::WriteOffBlobs`] wrote off.
+    /// The number of blobs (large files or messages) that
+    /// [`crate::machine::Command::WriteOffBlobs`] marked as lost.
     BlobsWrittenOff(u32),
-    /// The result of [`crate::machine::Command::Clock`]: `true` if the shard's confirmed date
-    /// changed.
+    /// The result of [`crate::machine::Command::Clock`]: `true` if the shard accepted a jump of the
+    /// wall clock and changed its date.
     ClockAdjusted(bool),
 }
 
-/// A state change that is reported to the leader's actors.
+/// A change to a shard's state that the tasks on the shard's leader must be told about, such as a
+/// new message to deliver.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// A message was added to a mailbox.
@@ -140,9 +148,10 @@ pub enum Effect {
         /// The ids of the revoked API keys.
         key_ids: Vec<u64>,
     },
-    /// Entity messages are waiting to be processed on this shard or sent to another shard.
+    /// Messages between entities (replicated application objects) are waiting. The leader must
+    /// process them on this shard or send them to another shard.
     EntityMessagesPending,
-    /// Rows of an entity changed.
+    /// The rows of an entity (a replicated application object, such as an account) changed.
     EntityChanged {
         /// The address of the entity that changed.
         entity: EntityAddress,

@@ -48,17 +48,22 @@ pub struct DeliveryLimits {
     /// committed acknowledgement, the default of 2,048 allows 40,000 messages per second, more than
     /// a shard can accept.
     pub max_unacknowledged: usize,
-    /// Maximum number of messages per read and per priority queue buffer. The default of 128 small
-    /// messages is 1/8 of a delivery window. Larger messages reach `max_read_bytes` first.
+    /// Maximum number of messages in one storage read, and in the read-ahead buffer of each
+    /// priority.
+    ///
+    /// The default of 128 is 1/8 of a connection's flow control window. It matters only for small
+    /// messages, because larger messages reach `max_read_bytes` first.
     pub max_read_messages: usize,
-    /// Maximum number of bytes per read and per priority queue buffer. The default of 1 MiB holds
-    /// at least 16 of the largest inline messages.
+    /// Maximum number of bytes in one storage read, and in the read-ahead buffer of each priority.
+    /// The default of 1 MiB holds at least 16 messages of the largest size that is stored directly
+    /// in a row.
     pub max_read_bytes: usize,
     /// Maximum number of subscriptions per mailbox, above which the oldest is evicted. The default
     /// of 16 leaves room for stale connections of a device that is switching networks.
     pub max_subscriptions: usize,
-    /// Maximum number of offered messages tracked for acknowledgement by id. This limit is never
-    /// reached if it exceeds the mailbox's message quota.
+    /// Maximum number of messages that are remembered as pushed or returned over REST, so that the
+    /// client can acknowledge them by message id. If this limit is larger than the mailbox's
+    /// message quota, it is never reached.
     pub max_offers: usize,
 }
 
@@ -119,7 +124,8 @@ pub enum DeliveryInput {
         connected_ms: u64,
         /// The connection's flow control window.
         window: DeliveryWindow,
-        /// The messages that the connection already has.
+        /// The messages that the connection already received before it subscribed again. They are
+        /// not pushed a second time.
         resume: SubscriptionResume,
     },
     /// A connection closed or unsubscribed.
@@ -178,12 +184,13 @@ pub enum DeliveryOutput {
         /// Maximum number of bytes to read. The first message is returned even if it is larger.
         max_bytes: usize,
     },
-    /// Propose `Command::Acknowledge`. The connection's acknowledgement is confirmed once the
-    /// command is applied.
+    /// Propose `Command::Acknowledge` to the shard, because the device has acknowledged messages.
+    /// The connection receives a confirmation once the command is applied.
     Acknowledge {
         /// The connection's subscription id.
         id: SubscriptionId,
-        /// The acknowledged messages, all of which were offered to the connection.
+        /// The priority and sequence number of each acknowledged message. All of these messages
+        /// were pushed to the connection.
         items: Vec<(Priority, u64)>,
     },
     /// Close the connection of this subscription. It was evicted as the oldest because the mailbox
@@ -191,14 +198,17 @@ pub enum DeliveryOutput {
     Evicted(SubscriptionId),
 }
 
-/// The delivery state of one mailbox: its subscriptions, read-ahead buffers and offered messages.
+/// The delivery state of one mailbox. It holds the subscribed connections, the messages read ahead
+/// from storage, and the list of messages that the device was given but has not acknowledged.
 #[derive(Debug)]
 pub struct DeliveryState {
     limits: DeliveryLimits,
-    /// Shard time from which `offers` is complete. Messages accepted earlier may have been offered
-    /// without being tracked.
+    /// The time on the shard's clock since which `offers` lists every message that was given to the
+    /// device. A message that was accepted before this time may have been given to the device
+    /// without being listed.
     offers_complete_since_ms: u64,
-    /// Read-ahead buffers for the active subscription, indexed by priority level.
+    /// Messages read ahead from storage for the connection that currently receives messages. There
+    /// is one buffer per priority level.
     queues: [PriorityQueue; PRIORITY_COUNT],
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     active: Option<SubscriptionId>,
@@ -210,8 +220,10 @@ impl DeliveryState {
     /// Creates the delivery state of a mailbox. `counts` must have been read during the current
     /// leader's term.
     ///
-    /// Messages accepted before `offers_complete_since_ms` (shard time) may have been offered
-    /// elsewhere, for example by a previous leader. All later offers must go through this state.
+    /// A message is *offered* when it is pushed to the device or returned over REST. Messages
+    /// accepted before `offers_complete_since_ms` (a time on the shard's clock) may already have
+    /// been offered, for example by a previous leader. All later messages must be offered only
+    /// through the returned state.
     pub fn new(
         limits: DeliveryLimits,
         counts: &MailboxCounts,
@@ -266,7 +278,8 @@ impl DeliveryState {
         outputs
     }
 
-    /// Records messages returned over REST, so that the client can acknowledge them.
+    /// Records that these messages were returned to the client over REST. A client may acknowledge
+    /// only messages that it was given.
     pub fn record_offers(&mut self, messages: &[Arc<Message>]) {
         for message in messages {
             self.offers.insert(message);
@@ -274,10 +287,11 @@ impl DeliveryState {
         }
     }
 
-    /// Resolves REST acknowledgements to the positions of offered messages.
+    /// Finds the priority and sequence number of each message that a REST client acknowledges.
     ///
-    /// The second list holds the items that match no tracked offer. Look up each of them
-    /// (`queries::find_by_id`, `queries::find`) and pass the result to
+    /// The first list holds the messages that are known to have been given to the client. The
+    /// second list holds the remaining items. Look up each remaining item with
+    /// `queries::find_by_id` or `queries::find_by_position`, and pass the result to
     /// [`DeliveryState::resolve_untracked_ack`].
     pub fn resolve_acks(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
         let mut positions = Vec::with_capacity(items.len());
@@ -303,11 +317,12 @@ impl DeliveryState {
         (positions, unknown)
     }
 
-    /// Returns the position of a message that has no tracked offer, if it may still be
-    /// acknowledged.
+    /// Decides whether a client may acknowledge a message that this leader has no record of giving
+    /// to it. If so, returns the message's priority and sequence number.
     ///
-    /// This is the case if an earlier leader may have offered the message. A retained message has
-    /// always been offered.
+    /// The acknowledgement is allowed if an earlier leader may have given the message to the
+    /// client. It is also allowed for a retained message, which the client has already confirmed
+    /// with a WebSocket Pong.
     pub fn resolve_untracked_ack(&self, summary: &MessageSummary) -> Option<(Priority, u64)> {
         let is_older = summary.accepted_ms < self.offers_complete_since_ms;
         (is_older || summary.is_retained).then_some((summary.priority, summary.seq))
@@ -329,7 +344,8 @@ impl DeliveryState {
         !self.queues.iter().all(PriorityQueue::is_idle)
     }
 
-    /// Returns `true` if there are no subscriptions and no tracked offers.
+    /// Returns `true` if no connection is subscribed to the mailbox and no message is recorded as
+    /// waiting for an acknowledgement.
     pub fn is_idle(&self) -> bool {
         self.subscriptions.is_empty() && self.offers.is_empty()
     }
@@ -393,8 +409,8 @@ impl DeliveryState {
                 outputs.push(DeliveryOutput::Evicted(oldest));
             }
         }
-        // Clear the active subscription so that the queues restart even if the same subscription is
-        // selected again.
+        // Set the active subscription to `None` first. This makes `select_active` restart the
+        // read-ahead buffers even if it selects the same subscription again.
         self.active = None;
         self.select_active();
     }
@@ -422,8 +438,8 @@ impl DeliveryState {
         }
     }
 
-    /// Pushes as many messages as allowed to the active subscription, and requests a read when a
-    /// buffer runs out.
+    /// Pushes as many messages as flow control allows to the connection that currently receives
+    /// messages. Requests a storage read when a read-ahead buffer is empty.
     fn dispatch(&mut self, now_ms: u64, outputs: &mut Vec<DeliveryOutput>) {
         let Some(id) = self.active else { return };
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
@@ -444,8 +460,8 @@ impl DeliveryState {
                 }
                 match queue.peek(now_ms) {
                     QueueHead::Empty => break,
-                    // The pending read may return messages of this priority, so lower priorities
-                    // must wait.
+                    // A storage read for this priority is in progress and may return messages. Do
+                    // not push messages of lower priorities before it completes.
                     QueueHead::ReadPending => break 'queues,
                     QueueHead::NeedsRead => {
                         self.last_read_id += 1;
@@ -599,7 +615,8 @@ mod tests {
         let mut delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(3), 0);
         let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        // A message that arrives during a read is not pushed until the read completes.
+        // Message 3 arrives while older messages are being read from storage. It must not be pushed
+        // until that read completes.
         assert_eq!(delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 3)), 0), []);
         let outputs = delivery.handle(
             read_completed(
@@ -647,7 +664,8 @@ mod tests {
         let outputs =
             delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
-        // Duplicate or unknown positions in a `Written` event do not free window space.
+        // Report message 1 as written to the socket a second time, and also an unknown message.
+        // Neither report may free space in the flow control window.
         let items = vec![(NORMAL, 1), (NORMAL, 9)];
         delivery.handle(DeliveryInput::Written { id: id(1), items }, 0);
         assert_eq!(delivery.outstanding(id(1)), Some((3, 2)));
@@ -690,13 +708,15 @@ mod tests {
             delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0),
             [push(2, &[(NORMAL, 2)])]
         );
-        // An older connection that subscribes late does not become active.
+        // Only the newest connection receives messages. An older connection must not take over,
+        // even if it subscribes later.
         let resume = SubscriptionResume::default();
         let older =
             DeliveryInput::Subscribe { id: id(9), connected_ms: 0, window: LARGE_WINDOW, resume };
         delivery.handle(older, 0);
         assert_eq!(delivery.active(), Some(id(2)));
-        // The first subscription resumes after the messages that it already has.
+        // When connection 2 unsubscribes, connection 1 receives messages again. It continues with
+        // message 2, because it already has message 1.
         let read_id = expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
         let outputs =
             delivery.handle(read_completed(read_id, 2, 3, vec![item(NORMAL, 2)], vec![]), 0);
@@ -830,7 +850,8 @@ mod tests {
         assert_eq!(outputs[0], acknowledge);
         assert_eq!(delivery.outstanding(id(1)), Some((4, 1)));
         let read_id = expect_read(&outputs[1..], 1);
-        // Message 1 is missing from the read because its acknowledgement was already committed.
+        // The storage read does not return message 1, because the shard has already deleted that
+        // message after an acknowledgement.
         let items = (2..6).map(|seq| item(NORMAL, seq)).collect();
         let outputs = delivery.handle(read_completed(read_id, 1, 6, items, vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 5)])]);
@@ -844,7 +865,8 @@ mod tests {
         delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
         let acked = |seq| DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, seq)] };
         assert_eq!(delivery.handle(acked(2), 0), []);
-        // A repeated acknowledgement is proposed again until the shard confirms it.
+        // Until the shard has removed a message, each repeated acknowledgement of it must cause a
+        // new `Acknowledge` proposal.
         for _ in 0..2 {
             let outputs = delivery.handle(acked(1), 0);
             assert_eq!(
@@ -908,7 +930,8 @@ mod tests {
         Arc::make_mut(&mut copy).message_id = item(NORMAL, 1).message_id.clone();
         delivery.record_offers(&[item(NORMAL, 1), copy.clone()]);
         for seq in [1, 2] {
-            // The duplicate is offered again on every read while it is pending.
+            // Simulate a REST read, which returns the second message with the same id again for as
+            // long as it is pending.
             delivery.record_offers(std::slice::from_ref(&copy));
             assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, seq)]);
             delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Acknowledged), 0);

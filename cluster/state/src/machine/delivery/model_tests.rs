@@ -47,12 +47,14 @@ enum Action {
         skip: usize,
         count: usize,
     },
-    /// Applies the next proposal, or drops it without notifying the connection.
+    /// Applies the oldest proposed acknowledgement to the shard. If `lost` is set, drops the
+    /// proposal instead and does not notify the connection.
     ApplyProposal {
         lost: bool,
     },
     Confirm(usize),
-    /// Executes a read but delays its result until `CompleteRead`.
+    /// Executes a requested storage read. The delivery state receives the result only at a later
+    /// `CompleteRead` action.
     PerformRead,
     CompleteRead,
     AcknowledgeElsewhere(usize),
@@ -65,7 +67,7 @@ enum Action {
     ChangeLeader {
         lost_pushes: usize,
     },
-    /// Passivates and reactivates the delivery state, if it is idle.
+    /// If the delivery state is idle, converts it to its compact form and back.
     Passivate,
 }
 
@@ -129,7 +131,8 @@ struct Simulation {
     reads: VecDeque<(DeliveryOutput, Option<DeliveryInput>)>,
     proposals: VecDeque<Vec<(Priority, u64)>>,
     acknowledged: BTreeSet<(Priority, u64)>,
-    /// Every position listed in an acknowledgement, including messages that had already expired.
+    /// The priority and sequence number of every message that an acknowledgement has named, even if
+    /// the message had already expired.
     named_in_acks: BTreeSet<(Priority, u64)>,
     skipped: BTreeSet<(Priority, u64)>,
     accepted: BTreeSet<(Priority, u64)>,
@@ -210,8 +213,8 @@ impl Simulation {
             let is_removed =
                 self.acknowledged.contains(&position) || self.skipped.contains(&position);
             assert!(is_removed, "{id:?} did not receive pending message {position:?}");
-            // A skipped message may go unreported only if the device acknowledged that message or a
-            // later one.
+            // A connection must be told about each expired message that it will not receive. The
+            // only exception is when the device has acknowledged that message or a later one.
             let is_unreported =
                 self.skipped.contains(&position) && !self.acknowledged.contains(&position);
             let is_acked_past =
@@ -357,8 +360,9 @@ impl Simulation {
             for _ in 0..lost_pushes {
                 let position =
                     connection.received.last().map(|candidate| (candidate.0, candidate.1));
-                // A push can be lost in transit only if its message was neither written nor
-                // removed.
+                // Simulate that the connection's last pushed message never arrived. This is
+                // possible only if the message was not yet written to the socket and is still in
+                // the mailbox.
                 let Some(position) =
                     position.filter(|candidate| connection.in_flight.contains_key(candidate))
                 else {
@@ -467,8 +471,8 @@ impl Simulation {
         let id = self.delivery.active().expect("the draining connection is subscribed");
         assert_eq!(self.delivery.outstanding(id), Some((0, 0)));
         let is_drained = |id: &SubscriptionId| self.delivery.outstanding(*id) == Some((0, 0));
-        // An inactive subscription may still list messages that were removed before the last leader
-        // change.
+        // An older connection, which no longer receives messages, may still count messages as
+        // unacknowledged that were removed before the last leader change.
         let is_done = self.connections.keys().all(is_drained);
         assert_eq!(
             self.delivery.passivate().is_some(),

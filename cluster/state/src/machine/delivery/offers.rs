@@ -1,4 +1,5 @@
-//! Tracks the messages offered to a device, so that acknowledgements by message id can be resolved.
+//! Tracks the messages that were *offered* to a device, which means pushed or returned over REST.
+//! This makes it possible to find the message when the device acknowledges it by message id.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -7,20 +8,22 @@ use std::{
 
 use crate::model::{Message, MessageId, Priority};
 
-/// Pending messages that were offered to the device, indexed by position and by id. Offers beyond
-/// `capacity` are not tracked.
+/// The pending messages that were pushed to the device or returned to it over REST. They can be
+/// looked up by priority and sequence number, or by message id. At most `capacity` messages are
+/// tracked.
 #[derive(Debug)]
 pub(super) struct OfferedMessages {
     capacity: usize,
     by_position: BTreeMap<(Priority, u64), Offer>,
-    /// Index by message id. It is built on first use because only REST acknowledgements need it.
+    /// Maps a message id to the message's priority and sequence number. The map is built on first
+    /// use, because only acknowledgements over REST need it.
     by_id: OnceLock<HashMap<MessageId, (Priority, u64)>>,
 }
 
 #[derive(Debug)]
 struct Offer {
     id: MessageId,
-    /// Whether the message was returned over REST.
+    /// Whether a REST response has returned the message to the device.
     is_read: bool,
 }
 
@@ -29,7 +32,8 @@ impl OfferedMessages {
         Self { capacity, by_position: BTreeMap::new(), by_id: OnceLock::new() }
     }
 
-    /// Records that a message was offered, unless the capacity has been reached.
+    /// Records that a message was pushed to the device or returned over REST. Does nothing if
+    /// `capacity` messages are already tracked.
     pub(super) fn insert(&mut self, message: &Message) {
         let position = message.position();
         if self.by_position.len() < self.capacity || self.contains(position) {
@@ -52,7 +56,8 @@ impl OfferedMessages {
         }
     }
 
-    /// Marks a tracked message as returned over REST.
+    /// Records that a REST response has returned the message to the device. Does nothing if the
+    /// message is not tracked.
     pub(super) fn mark_read(&mut self, position: (Priority, u64)) {
         if let Some(offer) = self.by_position.get_mut(&position) {
             offer.is_read = true;
@@ -64,7 +69,8 @@ impl OfferedMessages {
     }
 
     pub(super) fn by_id(&self, id: &MessageId) -> Option<(Priority, u64)> {
-        // Iterate in reverse so that the oldest message wins when several have the same id.
+        // Several messages can have the same id, and the map keeps the one that is inserted last.
+        // Iterate in reverse so that it keeps the oldest message.
         let all =
             || self.by_position.iter().rev().map(|(position, offer)| (offer.id.clone(), *position));
         self.by_id.get_or_init(|| all().collect()).get(id).copied()

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::model::PRIORITY_COUNT;
 
-/// The compact form of a subscription that has no unacknowledged messages.
+/// The state of a subscribed connection that has no unacknowledged messages, in a form that uses
+/// little memory.
 #[derive(Clone, Copy, Debug)]
 struct PassivatedSubscription {
     id: SubscriptionId,
@@ -20,7 +21,7 @@ struct PassivatedSubscription {
     window: DeliveryWindow,
 }
 
-/// The compact form of an idle [`DeliveryState`].
+/// The [`DeliveryState`] of an idle mailbox, in a form that uses little memory.
 #[derive(Clone, Debug)]
 pub struct PassivatedDelivery {
     offers_complete_since_ms: u64,
@@ -61,7 +62,8 @@ impl DeliveryState {
         let mut delivery = Self {
             limits,
             offers_complete_since_ms: passivated.offers_complete_since_ms,
-            // The active subscription has received every message, so each queue starts at its tail.
+            // The connection that is being served has already received every message. Each
+            // read-ahead buffer therefore starts at the next sequence number to be assigned.
             queues: passivated.tails.map(PriorityQueue::new),
             subscriptions,
             active: None,

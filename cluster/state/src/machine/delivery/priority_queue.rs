@@ -36,7 +36,7 @@ struct PendingRead {
     removed: Vec<(u64, RemovalReason)>,
 }
 
-/// The state of the front of a priority queue.
+/// What comes next in the read-ahead buffer for one message priority.
 #[derive(Debug)]
 pub(super) enum QueueHead<'a> {
     /// No message is ready to be pushed.
@@ -56,8 +56,8 @@ pub(super) enum QueueHead<'a> {
 pub(super) struct PriorityQueue {
     /// The sequence number that the next accepted message will get.
     tail: u64,
-    /// The sequence number at which the next storage read starts. `buffer` is complete below this
-    /// number.
+    /// The sequence number at which the next storage read starts. All lower numbers that still need
+    /// to be delivered are already in `buffer`.
     buffered_until: u64,
     buffer: VecDeque<Entry>,
     /// Total size of the message contents in `buffer`, in bytes.
@@ -75,13 +75,15 @@ impl PriorityQueue {
         self.tail
     }
 
-    /// Returns `true` if the buffer is empty, no read is pending and nothing is left to read.
+    /// Returns `true` if this priority has no messages to deliver: the read-ahead buffer is empty,
+    /// no storage read is in progress, and storage has no unread messages.
     pub(super) fn is_idle(&self) -> bool {
         self.buffer.is_empty() && self.pending_read.is_none() && self.buffered_until == self.tail
     }
 
-    /// Clears the buffer and restarts at `next_seq`. `None` means that no subscription is active,
-    /// and restarts at the tail.
+    /// Clears the read-ahead buffer, so that reading starts again at sequence number `next_seq`.
+    /// Pass `None` if no connection is subscribed. Reading then starts at the next sequence number
+    /// to be assigned.
     pub(super) fn restart(&mut self, next_seq: Option<u64>) {
         self.buffer.clear();
         self.bytes = 0;
@@ -92,7 +94,7 @@ impl PriorityQueue {
     pub(super) fn on_enqueued(&mut self, message: Arc<Message>, limits: &DeliveryLimits) {
         let seq = message.seq;
         if seq < self.tail {
-            // A storage read returned this message before the event arrived.
+            // Ignore the event, because a storage read has already returned this message.
             return;
         }
         let is_contiguous = self.buffered_until == seq && self.pending_read.is_none();
@@ -105,7 +107,8 @@ impl PriorityQueue {
         }
     }
 
-    /// Removes message `seq` from the buffer, and records the removal for any read in progress.
+    /// Removes the message with sequence number `seq` from the read-ahead buffer. If a storage read
+    /// is in progress, remembers to remove the message from the result of that read too.
     pub(super) fn on_removed(&mut self, seq: u64, reason: RemovalReason) {
         self.remove_buffered(seq, reason);
         if let Some(pending_read) = &mut self.pending_read {
@@ -127,7 +130,8 @@ impl PriorityQueue {
         }
     }
 
-    /// Returns the position of the message at the front, even if it has expired.
+    /// Returns the priority and sequence number of the message at the front of the read-ahead
+    /// buffer, even if that message has expired.
     pub(super) fn front(&self) -> Option<(Priority, u64)> {
         match self.buffer.front() {
             Some(Entry::Message(message)) => Some(message.position()),
@@ -147,7 +151,8 @@ impl PriorityQueue {
         }
     }
 
-    /// Removes the entry that [`PriorityQueue::peek`] returned.
+    /// Removes the first entry of the read-ahead buffer, which is the entry that
+    /// [`PriorityQueue::peek`] returned.
     pub(super) fn pop(&mut self) {
         self.remove_at(0);
     }
@@ -181,7 +186,8 @@ impl PriorityQueue {
             self.push(Entry::Skip(gap));
         }
         self.buffered_until = page.end;
-        // The read may include messages whose `Enqueued` events have not arrived yet.
+        // The storage read may have returned new messages whose `Enqueued` events have not arrived
+        // yet. Advance `tail`, so that those events are ignored.
         self.tail = self.tail.max(page.end);
         for (seq, reason) in pending_read.removed {
             self.remove_buffered(seq, reason);
@@ -201,7 +207,8 @@ impl PriorityQueue {
         }
     }
 
-    /// Inserts a gap at `index`, merging it with adjacent gaps that have the same reason.
+    /// Inserts a range of skipped sequence numbers into the read-ahead buffer at `index`. Merges it
+    /// with adjacent ranges that were skipped for the same reason.
     fn insert_skip(&mut self, mut index: usize, mut gap: Gap) {
         if let Some(Entry::Skip(after)) = self.buffer.get(index)
             && after.reason == gap.reason

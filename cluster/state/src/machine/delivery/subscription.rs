@@ -66,7 +66,8 @@ impl Subscription {
         matches!(self.unacked.get(&position), Some(UnackedState::Delivered))
     }
 
-    /// Returns `true` if a message count limit prevents any further push.
+    /// Returns `true` if no more messages may be pushed to this connection, because too many are
+    /// unacknowledged or too many are not yet written to the socket.
     pub(super) fn is_full(&self, max_unacknowledged: usize) -> bool {
         self.unacked.len() >= max_unacknowledged || self.in_flight >= self.window.messages
     }
@@ -95,8 +96,8 @@ impl Subscription {
         }
     }
 
-    /// Marks acknowledged messages as written, and returns those that were actually offered to this
-    /// connection.
+    /// Handles an acknowledgement from the device by marking the messages as written to the socket.
+    /// Returns only those `items` that were pushed to this connection and are still pending.
     pub(super) fn on_acked(&mut self, items: &[(Priority, u64)]) -> Vec<(Priority, u64)> {
         self.on_written(items);
         items.iter().filter(|position| self.unacked.contains_key(*position)).copied().collect()
@@ -108,8 +109,9 @@ impl Subscription {
         }
     }
 
-    /// Drops unacknowledged entries that `page` shows are no longer pending. A resumed subscription
-    /// can have such stale entries.
+    /// Stops waiting for the acknowledgement of messages that are no longer in the mailbox,
+    /// according to the storage read `page`. A connection can list such messages when it subscribes
+    /// again after a leader change.
     pub(super) fn retain_pending(&mut self, priority: Priority, page: &QueuePage) {
         let range = (priority, page.from)..(priority, page.end);
         let stale: Vec<_> = self

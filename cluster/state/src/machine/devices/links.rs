@@ -47,14 +47,16 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
             let mailbox = ctx.mailboxes.get_mut(ctx.rows, mailbox)?;
             mailbox.row.senders.get_or_insert_default().has_links = true;
         }
-        // The mailbox's `has_links` flag is cleared lazily, when the next message arrives.
+        // Leave the mailbox's `has_links` flag set, even if this was the last link. The flag is
+        // cleared when the next message arrives.
         LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
     rows::write_device(ctx.rows, &command.mailbox(), &device);
     Ok(Outcome::LinkUpdated)
 }
 
-/// Reads the links of the device that owns the mailbox.
+/// Reads the links from a mailbox's device to other devices of the same user, which receive copies
+/// of its messages.
 pub(crate) fn read_links(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -141,7 +143,8 @@ mod tests {
             (copy.sender.as_str(), copy.message_id.without_suffix().unwrap().as_str()),
             ("bob", "m")
         );
-        // The copy can be looked up by its own message id suffix.
+        // The id of a copied message has a unique suffix. Check that the copy can be found by that
+        // suffix.
         let suffix = copy.message_id.suffix().unwrap();
         let found = queries::find_by_suffix(&shard.merged_rows(), &mailbox(2), suffix).unwrap();
         assert_eq!(found[0].message_id, copy.message_id);
@@ -245,7 +248,8 @@ mod tests {
         shard.apply_one(add_link(1, 4, Some(remote_shard)));
         send(&mut shard, 1, "bob", "m");
         shard.reload();
-        // This key prefix identifies outbox rows (see `docs/reference/rows.md`).
+        // Find the outbox row that holds the copy for the other shard. The key prefix of outbox
+        // rows is documented in `docs/reference/rows.md`.
         let outbox_row =
             shard.rows.iter().find(|(key, _)| key.starts_with(b"\xff\xff\x09")).unwrap();
         let outbox_message: RoutedMessage = rows::decode(outbox_row.1).unwrap();

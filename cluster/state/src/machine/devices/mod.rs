@@ -55,8 +55,9 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
                 ownership => ownership,
             };
             if new_ownership != device.ownership {
-                // The public key is not secret, so an attacker may have obtained the existing API
-                // keys without a signature.
+                // This is the device's first signed registration, so revoke its existing API keys.
+                // They were issued without a signature, possibly to an attacker who only knew the
+                // public key.
                 delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
             }
             if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
@@ -118,9 +119,11 @@ pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
     }
 }
 
-/// Returns `true` if a device id was registered at least a week ago and never used.
+/// Returns `true` if a device's registration has expired, because it is at least a week old and
+/// none of its API keys was ever used.
 ///
-/// An id does not expire if an operator reserved it or if it has a valid recovery code.
+/// A registration does not expire if an operator reserved the device id, or if the device has a
+/// valid recovery code.
 fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
     let is_unused = device.ownership.is_unused() && !device.key_ids.is_empty();
     is_unused
@@ -179,7 +182,8 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
     }
     device.key_ids.push(key_id);
     let excess = device.key_ids.len().saturating_sub(config.max_keys_per_device.max(2));
-    // Never evict the key being replaced, because it must stay valid until the new key is used.
+    // If the device has too many API keys, revoke the oldest ones. Exclude the key that is being
+    // replaced, because it must stay valid until the new key is used.
     let mut dropped = device.key_ids.clone();
     dropped.retain(|id| *id != old_key_id);
     dropped.truncate(excess);
@@ -248,7 +252,8 @@ fn reserve<R: RowsWrite + ?Sized>(
     }
 }
 
-/// Builds the row for a reserved device id. The reservation does not expire.
+/// Builds the device row for an id that an operator has reserved for a public key. The reservation
+/// does not expire.
 fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
     DeviceRow {
         device: device.clone(),
@@ -275,8 +280,8 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
         return Ok(none_revoked);
     }
     if !is_banned {
-        // An unbanned device must sign its next registration. An id that was never registered
-        // becomes free again.
+        // Lift the ban. If the device was registered before the ban, it must sign its next
+        // registration. Otherwise, its id becomes free again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
             Some(existing) => {
                 rows::write_device(
@@ -329,7 +334,8 @@ pub(super) fn revoke<R: RowsWrite + ?Sized>(
         delete_keys(ctx, mailbox, &revoked);
         device.key_ids = remaining;
         if removes_links {
-            // An attacker with a stolen API key may have created the links.
+            // Remove the links to other devices too. An attacker with a stolen API key may have
+            // created them to receive copies of messages.
             device.links = Vec::new();
         }
         rows::write_device(ctx.rows, mailbox, &device);

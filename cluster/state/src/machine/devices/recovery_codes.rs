@@ -29,8 +29,8 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     match command {
         RecoveryCommand::Set(set) => Ok(self::set(ctx, set, device, now_ms)),
         RecoveryCommand::Redeem { register, .. } if device.public_key == register.public_key => {
-            // The device already has this public key, so this is a retry or no code was needed.
-            // Apply the normal registration rules.
+            // The device already has the new public key. The request is therefore a retry, or it
+            // did not need a recovery code. Handle it as a normal registration.
             Ok(match devices::register(ctx, register, config, now_ms)? {
                 Outcome::DeviceTaken => Outcome::RecoveryInvalid,
                 outcome => outcome,
@@ -80,7 +80,7 @@ fn take_over<R: RowsWrite + ?Sized>(
         return Ok(Outcome::RecoveryInvalid);
     }
     devices::delete_keys(ctx, &register.mailbox, &key_ids);
-    // Push notifications went to the old phone, so disable them.
+    // Disable push notifications, because they would still go to the old phone.
     let mailbox = ctx.mailboxes.get_mut(ctx.rows, &register.mailbox)?;
     if let Some(senders) = &mut mailbox.row.senders {
         senders.push_enabled = false;
@@ -122,8 +122,8 @@ mod tests {
         Command::Recovery(RecoveryCommand::Redeem { code, register }.into())
     }
 
-    /// Creates a shard with a device that has used API key 1 and has the recovery code
-    /// `PAPER_CODE`.
+    /// Creates a test shard with one registered device. The device has used the API key with id 1,
+    /// and its recovery code is `PAPER_CODE`.
     fn shard() -> TestShard {
         let mut shard = TestShard::new(ShardConfig::default());
         let first = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 1) };
@@ -171,7 +171,8 @@ mod tests {
     fn used_code_is_rejected_except_on_retry() {
         let mut shard = shard();
         shard.apply_one(recover(PAPER_CODE, 8, 2));
-        // A retry from the same phone with a new API key follows the normal registration rules.
+        // The new phone retries the recovery with the same public key but another API key. The
+        // shard treats this as a normal registration.
         assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), Outcome::Registered);
         assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), Outcome::RecoveryInvalid);
         shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
@@ -187,7 +188,8 @@ mod tests {
         assert_eq!(device(&shard).key_ids, [3]);
     }
 
-    /// Bans and releases revoke a user's access, so a recovery code must not bypass them.
+    /// An operator bans a device or reassigns its id to take away a user's access. That user must
+    /// not get the access back with a recovery code.
     #[test]
     fn ban_and_release_invalidate_recovery_codes() {
         let (mailbox, id) = (mailbox(1), register(1, 0, 0).device);
@@ -227,7 +229,8 @@ mod tests {
         );
     }
 
-    /// The thief has the device's private key and can sign requests.
+    /// A thief has the device's private key and uses it to set a recovery code and take over the
+    /// device. The real owner must still be able to recover the device with an older code.
     #[test]
     fn older_code_recovers_device_from_thief() {
         let mut shard = shard();
@@ -237,8 +240,8 @@ mod tests {
             shard.apply_one(recover([2; 32], 66, 2)),
             Outcome::Recovered { key_ids: vec![1] }
         );
-        // The thief leaves the new API key unused, so that the registration and its recovery codes
-        // might expire.
+        // The thief does not use the new API key for 10 days. An unused registration normally
+        // expires after a week, but here the owner's recovery code must stay valid.
         shard.advance_to(10 * DAY);
         assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
         assert_eq!(
@@ -277,7 +280,8 @@ mod tests {
         shard
     }
 
-    /// Returns which of the four settings from `shard_with_contact_settings` are still in effect.
+    /// Returns whether a device still has each of four settings: the `Listed` accept policy, the
+    /// first blocked sender, the second blocked sender, and push notifications.
     fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
         let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
         let is_blocked = |sender| contacts::is_blocked(&rows, &mailbox, sender).unwrap();

@@ -34,7 +34,8 @@ pub(crate) struct EntityApplyResult {
     pub(crate) copies: Vec<LinkedCopy>,
     /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
-    /// Whether the command changed the rows of an entity or its index.
+    /// Whether the command changed the rows of an entity (a replicated application object), or the
+    /// index that lists that entity.
     pub(crate) is_changed: bool,
 }
 
@@ -118,7 +119,8 @@ fn apply_change(
     if change.response.is_none() {
         return Ok(CommitOutcome::Applied);
     }
-    // Proposers check the size first. This check keeps a faulty proposal from stopping the shard.
+    // Nodes check the size of a change before they propose it. Check again here, so that a bug in
+    // that check cannot stop the shard.
     if !is_storable(change) {
         return Ok(CommitOutcome::TooLarge);
     }
@@ -130,8 +132,9 @@ fn apply_change(
         }
     }
     let Some(counters) = apply_increments(target, change)? else {
-        // Record the rejection, so that a delayed duplicate is not applied later when the counter
-        // has room.
+        // A counter would go out of bounds, so reject the change. Store the rejection under the
+        // idempotency key. Otherwise, a delayed duplicate of the request could be applied after the
+        // counter has changed.
         record_idempotency_key(target, &mut outbox.counts, time_ms, change, None);
         return Ok(CommitOutcome::OutOfBounds);
     };
@@ -168,9 +171,10 @@ fn is_storable(change: &EntityChange) -> bool {
         && change.response.as_ref().is_none_or(|response| response.len() <= MAX_ROW_BYTES)
 }
 
-/// Computes the new values of the change's counter rows without writing them.
+/// Computes the new value of each counter row that `change` increments, without writing the rows.
 ///
-/// Returns `None` if a counter would go out of bounds or a row does not hold an integer.
+/// Returns `None` if a counter would go out of bounds, or if one of the rows does not hold an
+/// integer.
 fn apply_increments(
     target: &(impl RowsWrite + ?Sized),
     change: &EntityChange,
@@ -314,7 +318,8 @@ fn record_idempotency_key(
     counts.idempotency_keys += 1;
 }
 
-/// Sets or cancels an entity timer.
+/// Sets or cancels a timer of an entity (a replicated application object). When the timer fires, it
+/// sends a message to that entity.
 fn apply_timer(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
@@ -334,7 +339,8 @@ fn apply_timer(
     Ok(())
 }
 
-/// Records `time_ms` as the creation time of the timers that `change` has just set.
+/// Stores `time_ms` as the creation time in each timer that `change` has just set. After a jump of
+/// the wall clock, this time shows which timers were set before the jump.
 pub(crate) fn stamp_timers(
     target: &mut (impl RowsWrite + ?Sized),
     change: &EntityChange,
@@ -349,9 +355,11 @@ pub(crate) fn stamp_timers(
     Ok(())
 }
 
-/// Fires the timers that were set before a confirmed clock jump and are due in the skipped time.
+/// Fires the timers that became due because the shard accepted a forward jump of the wall clock.
+/// Timers that were set after the jump are not fired.
 ///
-/// Checks up to `limit` index entries, starting at the key `from`. Returns the key to continue at.
+/// Checks up to `limit` entries in the index of due times, starting at the key `from`. Returns the
+/// key at which the next call must continue, or `None` if the scan is complete.
 pub(crate) fn fire_skipped_timers(
     target: &mut (impl RowsWrite + ?Sized),
     skipped: SkippedTime,
@@ -367,8 +375,9 @@ pub(crate) fn fire_skipped_timers(
         let (_, key, kind) =
             layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
         let layout::DueKind::Timer(entity) = kind else { continue };
-        let timer: TimerRow = rows::read(target, key)?
-            .ok_or(shard_rows::corruption("due index entry has no timer row"))?;
+        let timer: TimerRow = rows::read(target, key)?.ok_or(shard_rows::corruption(
+            "the index of due times lists a timer whose row does not exist",
+        ))?;
         if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
             outbox.push_inbox(target, &entity, entity.id.clone(), timer.body);
             target.delete(key);
@@ -390,7 +399,8 @@ pub(crate) struct DueResult {
     pub(crate) needs_dispatch: bool,
 }
 
-/// Fires due timers and deletes expired idempotency keys, up to `limit` rows in total.
+/// Fires the entity timers that are due at `time_ms`, and deletes expired idempotency keys. Handles
+/// at most `limit` timers and keys in total.
 pub(crate) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
@@ -413,8 +423,9 @@ impl Outbox {
         time_ms: u64,
         limit: usize,
     ) -> Result<bool, storage::Error> {
-        // Usually nothing is due. `next_due` checks this cheaply because it always scans the same
-        // range, which is usually known to be empty.
+        // Return early in the usual case that no timer or idempotency key is due. `next_due` is
+        // cheap, because it always scans the same key range, and that range is usually already
+        // known to be empty.
         if next_due(target)?.is_none_or(|due_ms| due_ms > time_ms) {
             return Ok(false);
         }
@@ -426,8 +437,10 @@ impl Outbox {
             match kind {
                 layout::DueKind::IdempotencyKey => self.counts.idempotency_keys -= 1,
                 layout::DueKind::Timer(entity) => {
-                    let timer: TimerRow = rows::read(target, key)?
-                        .ok_or(shard_rows::corruption("due index entry has no timer row"))?;
+                    let timer: TimerRow =
+                        rows::read(target, key)?.ok_or(shard_rows::corruption(
+                            "the index of due times lists a timer whose row does not exist",
+                        ))?;
                     self.push_inbox(target, &entity, entity.id.clone(), timer.body);
                 }
             }
@@ -438,8 +451,9 @@ impl Outbox {
     }
 }
 
-/// Starts a new outbox epoch, like [`EntityCommand::StartEpoch`]. Called when restoring a shard,
-/// before any command is applied.
+/// Starts a new generation (epoch) of sequence numbers for messages to other shards, like
+/// [`EntityCommand::StartEpoch`]. Called when a shard is restored from a backup, before any command
+/// is applied.
 pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.epoch += 1;
@@ -447,7 +461,8 @@ pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), 
     Ok(())
 }
 
-/// Counts an internally routed message that its mailbox rejected, for example because it was full.
+/// Increments the counter of messages that the cluster generated itself but could not store, for
+/// example because the mailbox was full.
 pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.rejected += 1;
@@ -483,7 +498,8 @@ pub(crate) fn route(
     Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
 }
 
-/// Returns the shard time at which the next timer or idempotency key is due.
+/// Returns the next time, on the shard's replicated clock, at which a timer fires or an idempotency
+/// key expires.
 pub(crate) fn next_due(
     source: &(impl storage::RowsRead + ?Sized),
 ) -> Result<Option<u64>, storage::Error> {

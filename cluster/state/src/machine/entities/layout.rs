@@ -1,7 +1,9 @@
-//! Storage keys of entity rows, as documented in `docs/reference/rows.md`.
+//! Storage keys for the rows of entities, as documented in `docs/reference/rows.md`. An entity is a
+//! named set of rows that change together, such as an account.
 //!
-//! All rows of an entity share the prefix `slot | 7 | kind | key length | key`, followed by a tag
-//! byte for the row type. Other shard rows are defined in [`crate::machine::rows::layout`].
+//! All rows of an entity share the prefix `slot | 7 | kind | key length | key`, where `slot` is the
+//! entity's partition of the key space. A tag byte for the row type follows the prefix. The keys of
+//! a shard's other rows are defined in [`crate::machine::rows::layout`].
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, RowRange};
@@ -18,7 +20,9 @@ const TIMER: u8 = 2;
 const IDEMPOTENCY: u8 = 3;
 const BLOB_REF: u8 = 4;
 
-/// The pseudo-slot of shard-wide rows. The constants that follow are their kind bytes.
+/// The key prefix of rows that belong to the whole shard. It takes the place of the slot (key space
+/// partition) number with which other keys start. The next byte of such a key gives the kind of
+/// row, and is one of the constants below.
 const SHARD_WIDE: [u8; 2] = [0xff; 2];
 const COUNTS: u8 = 5;
 const DUE: u8 = 6;
@@ -66,12 +70,13 @@ fn split_entity_prefix(key: &[u8]) -> Option<(EntityAddress, &[u8])> {
     Some((EntityAddress { slot: Slot(u16::from_be_bytes(*slot)), id }, suffix))
 }
 
-/// Returns the key of the row that stores an entity's version.
+/// Returns the storage key of an entity's header row, which holds the entity's version number.
 pub(super) fn head(entity: &EntityAddress) -> Vec<u8> {
     entity_key(entity, HEAD, &[])
 }
 
-/// Returns the storage key of an entity's application row.
+/// Returns the storage key of a data row, which the application stores in `entity` under the name
+/// `key`.
 pub(super) fn row(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, ROW, key)
 }
@@ -96,12 +101,14 @@ pub(super) fn idempotency(entity: &EntityAddress, key: IdempotencyKey) -> Vec<u8
     entity_key(entity, IDEMPOTENCY, &key.0)
 }
 
-/// Returns the key of the blob reference that belongs to an application row.
+/// Returns the storage key of the row that records which blob (large data stored outside the rows)
+/// is attached to the entity's row `key`.
 pub(super) fn blob_ref(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, BLOB_REF, key)
 }
 
-/// The type of row that an entry in the due index refers to.
+/// What an entry in the index of due times refers to: a timer that will fire, or an idempotency key
+/// that will expire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DueKind {
     /// A timer, which sends a message to its entity when it fires.
@@ -110,27 +117,32 @@ pub(super) enum DueKind {
     IdempotencyKey,
 }
 
-/// Returns the key of the shard-wide entity counters.
+/// Returns the storage key of the row that holds a shard's counters for all its entities, such as
+/// the number of waiting messages.
 pub(super) fn counts() -> Vec<u8> {
     shard_wide(COUNTS, &[])
 }
 
-/// Returns the key of a row's entry in the due index, which is ordered by time.
+/// Returns the storage key that lists `row` (a timer or an idempotency key) in the index of due
+/// times. The index is ordered by the due time `at_ms`.
 pub(super) fn due(at_ms: u64, row: &[u8]) -> Vec<u8> {
     shard_wide(DUE, &[&at_ms.to_be_bytes(), row])
 }
 
-/// Returns the smallest due index key for time `at_ms`.
+/// Returns the smallest key in the index of due times (of timers and idempotency keys) whose time
+/// is `at_ms`.
 pub(super) fn due_from(at_ms: u64) -> Vec<u8> {
     due(at_ms, &[])
 }
 
-/// Returns the first key after the due index.
+/// Returns the exclusive end key of the index that lists timers and idempotency keys by their due
+/// time.
 pub(super) fn due_end() -> Vec<u8> {
     shard_wide(DUE + 1, &[])
 }
 
-/// Parses a due index key into the due time, the key of the referenced row, and that row's type.
+/// Parses a key from the index of due times. Returns the due time, the key of the row that is due,
+/// and whether that row is a timer or an idempotency key.
 pub(super) fn parse_due(key: &[u8]) -> Option<(u64, &[u8], DueKind)> {
     let (at_ms, row) = key.get(3..)?.split_first_chunk()?;
     let (entity, suffix) = split_entity_prefix(row)?;
@@ -274,7 +286,8 @@ mod tests {
         }
     }
 
-    /// Reading an entity must not require scanning unflushed mailbox messages.
+    /// The key ranges of an entity must not include mailbox rows. Otherwise, reading an entity
+    /// would have to scan the messages that are cached in memory.
     #[test]
     fn entity_ranges_contain_no_mailbox_rows() {
         for entity in [address(1, "a"), address(0x0aba, &"a".repeat(40))] {
@@ -286,7 +299,8 @@ mod tests {
 
     #[test]
     fn entities_with_shared_key_prefix_do_not_overlap() {
-        // One entity's key is a prefix of the other's.
+        // The key "a" is a prefix of the key "ab", but the rows of the two entities must be in
+        // separate key ranges.
         let (short, long) = (address(1, "a"), address(1, "ab"));
         let (from, to) = row_range(&short, &RowRange::all());
         for other in [row(&long, b""), head(&long), head(&short), timer(&short, b"")] {

@@ -32,7 +32,8 @@ pub(super) struct DeliveryFailure<'a> {
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub(super) counts: CountsRow,
-    /// Messages that the caller must store in this shard's mailboxes.
+    /// Messages for mailboxes in this shard. The outbox only collects them, and its caller must
+    /// store them.
     pub(super) mailbox_messages: Vec<Enqueue>,
     pub(super) copies: Vec<LinkedCopy>,
     pub(super) needs_dispatch: bool,
@@ -83,8 +84,9 @@ impl Outbox {
         let previous: ReceiveCursorRow = rows::read(target, &cursor_key)?.unwrap_or_default();
         let mut row = previous;
         if row.epoch < epoch.number {
-            // The sender resumed from an older state. Move the cursor into the sender's valid
-            // range, so that lost or reused sequence numbers do not block delivery.
+            // The sending shard has resumed from an older state, so it may have lost or reused
+            // sequence numbers. Move the last received number into the range that the sending shard
+            // still has. Otherwise, delivery could be blocked.
             let confirmed_seq = first_seq.saturating_sub(1);
             let last_seq =
                 row.last_seq.clamp(confirmed_seq, epoch.previous_last_seq.max(confirmed_seq));
@@ -95,7 +97,8 @@ impl Outbox {
                 if let Some(uploaded) = message.blob()
                     && !blobs.can_acquire(target, time_ms, uploaded)?
                 {
-                    // The sending shard will upload the blob again and retry this message.
+                    // The blob that holds this message's content cannot be accepted, so stop here.
+                    // The sending shard will upload the blob again and retry the message.
                     break;
                 }
                 self.deliver_local(target, message);
@@ -127,7 +130,8 @@ impl Outbox {
         if let Some((key, _)) = target.scan(&layout::outbox(to, 0), &end, 1)?.first() {
             let (_, first_seq) =
                 layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
-            // Outbox sequence numbers are consecutive, so no further scan is needed.
+            // The sequence numbers in an outbox are consecutive, so the keys to delete can be
+            // computed without scanning for them.
             for seq in first_seq..=last_seq {
                 let key = layout::outbox(to, seq);
                 if cursor.blob_count > 0
@@ -232,7 +236,8 @@ impl RoutedMessage {
         }
     }
 
-    /// Returns `true` if the message is small enough to be stored in a row.
+    /// Returns `true` if the content of this message does not exceed the maximum size of a stored
+    /// row.
     pub(super) fn is_storable(&self) -> bool {
         match self {
             Self::Entity { body, .. } => body.len() <= MAX_ROW_BYTES,

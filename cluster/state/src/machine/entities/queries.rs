@@ -16,8 +16,8 @@ use crate::{
     model::ShardId,
 };
 
-/// Approximate maximum size of the rows in one entity view, in bytes. Most entities fit in a single
-/// view.
+/// Approximate maximum number of bytes that one read of an entity's rows returns. Most entities are
+/// small enough for a single read.
 const MAX_VIEW_BYTES: usize = 64 * 1024;
 
 /// Counts of a shard's entity messages and idempotency keys.
@@ -29,7 +29,8 @@ pub struct EntityCounts {
     pub idempotency_keys: u64,
     /// Number of messages waiting to be sent to other shards.
     pub outbox_len: u64,
-    /// Number of dead letters, as `[rejected, faulty]`.
+    /// Number of dead-lettered messages by cause. The first count is for messages that their
+    /// handler rejected, and the second for messages that failed because of a bug.
     pub dead_letters: [u64; 2],
 }
 
@@ -71,8 +72,8 @@ pub fn has_idempotency_key(
     Ok(source.get(&layout::idempotency(entity, key))?.is_some())
 }
 
-/// Reads an entity's rows in the given ranges, up to about 64 KiB. The view lists the ranges that
-/// it covers.
+/// Reads an entity's rows in the given key ranges, up to about 64 KiB in total. The result may be
+/// incomplete, so it lists the key ranges that were actually read.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -100,8 +101,8 @@ pub fn view(
     Ok(view)
 }
 
-/// Appends the rows in `range` until its row limit or `remaining_bytes` is used up. Returns the
-/// part of the range that was covered.
+/// Reads the entity's rows in `range` and appends them to `rows`. Stops after `range.limit` rows,
+/// or when `remaining_bytes` is used up. Returns the part of the key range that was read.
 fn read_range(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
@@ -179,7 +180,8 @@ pub fn next_outbox_shard(
 /// A batch of consecutive outbox messages for one destination shard.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutboxBatch {
-    /// The sending shard's outbox epoch.
+    /// The generation of the sending shard's sequence numbers. It changes when that shard resumes
+    /// from an older state.
     pub epoch: OutboxEpoch,
     /// The sequence number of the first message.
     pub first_seq: u64,

@@ -20,9 +20,11 @@ pub(super) struct CountsRow {
     pub(super) inbox_len: u64,
     /// Number of stored idempotency keys.
     pub(super) idempotency_keys: u64,
-    /// Number of internally routed messages that mailboxes rejected.
+    /// Number of messages that the cluster generated itself but that the destination mailbox
+    /// rejected.
     pub(super) rejected: u64,
-    /// The outbox epoch, which counts how often the shard resumed from a possibly outdated state.
+    /// The generation (epoch) of sequence numbers for messages to other shards. It increases each
+    /// time this shard resumes from a state that may be outdated.
     pub(super) epoch: u64,
     /// Number of messages waiting to be sent to other shards.
     pub(super) outbox_len: u64,
@@ -37,7 +39,8 @@ impl CountsRow {
     }
 }
 
-/// An entity's header row, which exists as long as the entity has application rows.
+/// The row that holds the metadata of an entity (a replicated application object). It exists as
+/// long as the entity has data rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeadRow {
     /// The value of the shard's change counter at the entity's last change.
@@ -51,7 +54,8 @@ fn is_zero(blob_count: &u32) -> bool {
     *blob_count == 0
 }
 
-/// A reference from an entity's row to a blob.
+/// Identifies the blob (large data stored outside the rows) that is attached to one row of an
+/// entity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlobRefRow {
     pub(super) id: BlobId,
@@ -63,8 +67,10 @@ pub(super) struct BlobRefRow {
 pub(super) struct TimerRow {
     pub(super) due_ms: u64,
     pub(super) body: Bytes,
-    /// The shard time at which the timer was set. Present only if it was set after a forward jump
-    /// of the wall clock that the shard had not yet caught up with.
+    /// The time on the shard's clock at which the timer was set.
+    ///
+    /// It is stored only if the timer was set while the shard was still handling a forward jump of
+    /// the wall clock. It prevents that jump from firing the timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) set_ms: Option<u64>,
 }
@@ -77,7 +83,7 @@ pub(super) struct IdempotencyRow {
     pub(super) response: Option<Bytes>,
 }
 
-/// A message waiting in an entity's inbox.
+/// A stored message that waits to be processed by an entity (a replicated application object).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InboxRow {
     pub(super) from: EntityId,
@@ -91,7 +97,8 @@ pub(super) struct InboxRow {
 pub(super) struct DeadLetterRow {
     pub(super) entity: EntityAddress,
     pub(super) message: InboxRow,
-    /// Shard time at which the message was dead-lettered, in milliseconds since the Unix epoch.
+    /// Time at which the message was moved to the dead-letter queue, in milliseconds since the Unix
+    /// epoch, according to the shard's replicated clock.
     pub(super) at_ms: u64,
     pub(super) reason: IssueKind,
     /// A description of the failure for operators.
@@ -103,9 +110,11 @@ pub(super) struct DeadLetterRow {
 pub(super) struct SendCursorRow {
     /// The last sequence number assigned to a message for the destination.
     pub(super) last_seq: u64,
-    /// The outbox epoch in which this row was last updated.
+    /// The generation (epoch) of this shard's sequence numbers at the time when this row was last
+    /// updated.
     epoch: u64,
-    /// The last sequence number of the previous epoch.
+    /// The last sequence number that was assigned for the destination shard before the current
+    /// generation (epoch) of numbers began.
     previous_last_seq: u64,
     /// Number of outbox messages for the destination that reference a blob.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -113,7 +122,9 @@ pub(super) struct SendCursorRow {
 }
 
 impl SendCursorRow {
-    /// Returns the cursor advanced to `epoch`.
+    /// Returns this row updated for `epoch`, the current generation of the shard's sequence
+    /// numbers. If the generation has changed, `last_seq` is recorded as the end of the previous
+    /// generation.
     pub(super) fn for_epoch(self, epoch: u64) -> Self {
         if self.epoch == epoch {
             self
@@ -132,7 +143,8 @@ impl SendCursorRow {
 pub(super) struct ReceiveCursorRow {
     /// The last sequence number received from the sending shard.
     pub(super) last_seq: u64,
-    /// The sending shard's outbox epoch.
+    /// The latest generation of sequence numbers that was seen from the sending shard. It increases
+    /// when that shard resumes from an older state.
     pub(super) epoch: u64,
 }
 

@@ -31,7 +31,8 @@ fn idempotent_cause(number: u8) -> ChangeCause {
     ChangeCause::Request(IdempotencyKey([number; 16]))
 }
 
-/// Builds an empty change that uses `number` as its idempotency key and response.
+/// Builds an `EntityChange` that writes no rows, for the entity named `key`. Its idempotency key
+/// and its response are both derived from `number`.
 fn change(key: &str, number: u8) -> EntityChange {
     EntityChange {
         entity: address(key),
@@ -118,7 +119,8 @@ fn change_is_idempotent_and_checks_read_version() {
     let retry = EntityChange { read_version: Some(version), ..stale };
     assert_eq!(apply_change(&mut shard, retry), CommitOutcome::Applied);
     assert!(view(&shard, "x").0 > version);
-    // A change without a response writes nothing, but still reports conflicts and duplicates.
+    // A change whose `response` is `None` only asks for a check. It must write nothing, but still
+    // report version conflicts and duplicate requests.
     let probe =
         |number, read_version| EntityChange { response: None, read_version, ..change("x", number) };
     assert_eq!(apply_change(&mut shard, probe(3, Some(version))), CommitOutcome::Conflict);
@@ -160,7 +162,8 @@ fn out_of_bounds_increment_stays_rejected_on_retry() {
     assert_eq!(view(&shard, "x").1, [("n".into(), encode(&8_i64))]);
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::OutOfBounds);
     assert_eq!(apply_change(&mut shard, add(3, -4)), CommitOutcome::Applied);
-    // The increment would fit now, but the stored rejection is replayed.
+    // Request 2 would now keep the counter within bounds. It must still not be applied, because its
+    // earlier rejection is stored under its idempotency key.
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::Duplicate(None));
     let text = EntityChange { rows: vec![put("n", "text")], ..add(4, 1) };
     assert_eq!(
@@ -219,8 +222,8 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     );
 }
 
-/// A shard restored to an older state reuses sequence numbers, but its new messages must still be
-/// delivered.
+/// A shard that is restored from a backup reuses sequence numbers that other shards have already
+/// received. Its new messages must be delivered instead of being dropped as duplicates.
 #[test]
 fn restored_shard_resumes_delivery_in_new_epoch() {
     let (from, to) = (ShardId(3), ShardId(4));
@@ -248,8 +251,8 @@ fn restored_shard_resumes_delivery_in_new_epoch() {
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(drain_inbox(&mut destination, "y"), ["a", "lost", "as well", "b"]);
-    // A destination that lost its state skips messages already truncated from the outbox and
-    // receives the rest.
+    // Simulate a destination shard that has lost its state. It must skip the messages that the
+    // sending shard has already deleted from its outbox, and receive the rest.
     let mut empty_destination = TestShard::new(ShardConfig::default());
     apply(&mut source, EntityCommand::TruncateOutbox { to, last_seq: 1 });
     assert_eq!(send(&source, &mut empty_destination), EntityOutcome::Received { last_seq: 2 });
@@ -382,8 +385,9 @@ fn digest_covers_entity_rows_inbox_and_outbox() {
     assert!(shard.rows.get(&layout::counts()).unwrap().is_some());
 }
 
-/// Entities and pending messages are stored only as rows, so an entity needs no more memory or
-/// startup reads than a message.
+/// Compares the stored size of an entity (a replicated application object) with that of a pending
+/// message. Both are stored only as rows, so an entity also needs no more memory or reads at
+/// startup than a message.
 #[test]
 fn entity_uses_no_more_storage_than_pending_message() {
     const COUNT: usize = 200;

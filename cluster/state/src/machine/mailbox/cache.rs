@@ -1,8 +1,8 @@
 //! Write-back cache for mailbox rows and new messages.
 //!
 //! A busy mailbox's row is read once and then updated in memory. Changed rows and new messages are
-//! written before the rows are frozen for a checkpoint or snapshot. Until then, readers see them
-//! through [`MergedRows`](crate::machine::MergedRows).
+//! written to the shard's rows before each checkpoint or snapshot. Until then, readers see the
+//! changes through [`MergedRows`](crate::machine::MergedRows).
 
 use bytes::Bytes;
 use hashbrown::hash_map::EntryRef;
@@ -151,7 +151,8 @@ impl MailboxCache {
         self.unflushed_bytes = 0;
     }
 
-    /// Records that a message's sequence number was skipped, and the reason.
+    /// Records that the message with this sequence number will never be delivered, and why, so that
+    /// the recipient can be told.
     pub(crate) fn add_gap(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -309,14 +310,16 @@ impl CachedMailbox {
 /// Details of a removed message, needed to update the deduplication table, blobs and sender usage.
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemovedMessage {
-    /// The fingerprint of the recipient and message id.
+    /// A keyed hash of the message's recipient and message id, which identifies the message in the
+    /// deduplication table.
     pub(crate) fingerprint: u128,
     /// The message's location in the deduplication table. Known only if the message was never
     /// flushed.
     pub(crate) dedup_location: Option<u64>,
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
-    /// The usage released from the sender's share, if the sender's usage was tracked.
+    /// The amount that removing the message subtracted from its sender's quota usage. It is `None`
+    /// if the mailbox did not track usage for that sender.
     pub(crate) charge: Option<SenderCharge>,
 }
 
@@ -377,7 +380,8 @@ mod tests {
         let mut rows = MemoryRows::default();
         let mut cache = MailboxCache::default();
         enqueue(&mut cache, &rows, 1);
-        // This mailbox is accessed but receives no message, so it gets no row.
+        // Load a second mailbox into the cache without adding a message. No row may be written for
+        // that mailbox.
         cache.get_mut(&rows, &key(2)).unwrap();
         let dirty_rows: Vec<_> = cache.dirty_mailbox_rows(b"", &[0xff]).collect();
         let row_key = layout::mailbox(&key(1));

@@ -21,7 +21,8 @@ use crate::{
     model::Priority,
 };
 
-/// Number of low bits in an entry's location that hold its offset within the bucket.
+/// The location of a deduplication entry is one integer: a bucket number, followed by this many low
+/// bits for the entry's offset within that bucket.
 const OFFSET_BITS: u32 = 10;
 /// Maximum number of entries per bucket. An entry encodes to at most 56 bytes, so a bucket's row
 /// stays below 64 KiB.
@@ -102,7 +103,8 @@ pub(crate) struct DedupEntry {
     pub(crate) content: u64,
     /// The sequence number assigned to the message.
     pub(crate) seq: u64,
-    /// Time of acceptance, in milliseconds since the start of the bucket.
+    /// Time at which the message was accepted, in milliseconds since the start time of the bucket
+    /// that holds this entry.
     offset_ms: u32,
     /// The message's priority.
     pub(crate) priority: Priority,
@@ -215,7 +217,8 @@ impl DedupTable {
         Ok(())
     }
 
-    /// Returns the number of the next bucket, which must be stored together with the buckets.
+    /// Returns the number that the next bucket (group of deduplication entries) will get. The
+    /// caller must store this number whenever the buckets are stored.
     pub(crate) fn next_bucket(&self) -> u64 {
         self.next_bucket
     }
@@ -301,7 +304,8 @@ impl DedupTable {
         }
     }
 
-    /// Returns `true` if the sender's message was last processed with this send number.
+    /// Returns `true` if the message with this fingerprint and sender was last processed with
+    /// `send_number`, its number in the order of its connection.
     pub(crate) fn has_send_number(&self, fingerprint: u128, sender: u64, send_number: u16) -> bool {
         self.locate(fingerprint, |entry| entry.sender == sender && entry.send_number == send_number)
             .is_some()

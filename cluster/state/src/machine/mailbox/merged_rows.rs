@@ -38,9 +38,11 @@ impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
         match layout::classify_range(from, to) {
             MailboxRangeKind::None => Ok(rows),
             MailboxRangeKind::MessagesOf(mailbox) => {
-                // A message is either unflushed or stored, so the two sources have no duplicates.
+                // A message is either in the cache or in the stored rows, never in both. Combining
+                // the two lists therefore creates no duplicates.
                 rows.extend(self.mailboxes.unflushed_message_rows(&mailbox, from, to).take(limit));
-                // The stable sort is fast here because the input consists of two sorted runs.
+                // The stored rows and the cached rows are each sorted already. Rust's stable sort
+                // merges two such runs quickly.
                 rows.sort_by(|a, b| a.0.cmp(&b.0));
                 rows.truncate(limit);
                 Ok(rows)
@@ -100,8 +102,8 @@ mod tests {
         mailboxes.insert_message(rows, &key(number), message).unwrap();
     }
 
-    /// Creates mailboxes 1 to 9 with unflushed messages. The odd-numbered mailboxes also have
-    /// flushed messages.
+    /// Creates mailboxes 1 to 9, each with messages that are only in the cache. The odd-numbered
+    /// mailboxes also have messages in the stored rows.
     fn mailboxes() -> (MemoryRows, MailboxCache) {
         let (mut rows, mut mailboxes) = (MemoryRows::default(), MailboxCache::default());
         for number in (1..10).step_by(2) {

@@ -31,8 +31,9 @@ pub struct QuotaQuery {
 }
 
 impl QuotaQuery {
-    /// Returns the longest allowed retention time in milliseconds, or the outcome with which a
-    /// message would be rejected.
+    /// Checks whether the recipient's mailbox would accept the data. If so, returns the longest
+    /// time in milliseconds for which the data may be stored. Otherwise, returns the outcome that
+    /// explains the rejection.
     ///
     /// `has_unregistered_shares` is `true` if the feature `UnregisteredShares` is enabled.
     ///
@@ -51,8 +52,9 @@ impl QuotaQuery {
             return Ok(Err(Outcome::SenderNotAccepted));
         }
         let quotas = ShardQuotas::read(rows, config)?;
-        // A registered mailbox only needs room for the message that announces the data. For an
-        // unregistered id, the data itself must fit in the mailbox quota.
+        // If the recipient is registered, its mailbox only needs room for the message that tells it
+        // about the data. If the recipient is unregistered, the size of the data itself must fit in
+        // the mailbox quota.
         let quota = match rows::read_device(rows, &self.mailbox)? {
             Some(_) => {
                 let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();

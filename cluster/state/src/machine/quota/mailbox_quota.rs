@@ -41,10 +41,11 @@ impl MailboxQuota {
         })
     }
 
-    /// Returns the small quota for an unregistered id, meant for a device that is about to
-    /// register.
+    /// Returns the quota for the mailbox of an unregistered device id. The quota is small, because
+    /// it only needs to cover a device that is about to register.
     ///
-    /// `has_shares` is `false` until the feature `UnregisteredShares` is enabled.
+    /// If `has_shares` is `true`, each sender may fill only a part of the mailbox. It is `false`
+    /// until the feature `UnregisteredShares` is enabled.
     pub(crate) fn for_unregistered(quotas: &ShardQuotas, has_shares: bool) -> Self {
         Self {
             max_messages: quotas.max_unregistered_messages,
@@ -55,10 +56,11 @@ impl MailboxQuota {
         }
     }
 
-    /// Checks the quota and charges a message to its sender's share.
+    /// Checks whether a message fits in the mailbox's quota. If so, adds the message to its
+    /// sender's usage in that mailbox.
     ///
     /// Returns `None` if the message does not fit. Otherwise, returns whether the sender counts as
-    /// a new device.
+    /// a new device (registered less than a day ago).
     pub(crate) fn try_reserve(
         &self,
         row: &mut MailboxRow,
@@ -82,8 +84,9 @@ impl MailboxQuota {
         has_capacity.then(|| senders.add(sender, origin, bytes))
     }
 
-    /// Returns the quota minus the 10% reserved for approved senders. Nothing is reserved if the
-    /// sender share is 100%.
+    /// Returns the mailbox quota for senders that the owner has not approved. It is 90% of the full
+    /// quota, because 10% is reserved for approved senders. If a single sender may fill the whole
+    /// mailbox, nothing is reserved.
     fn for_unapproved_senders(self) -> Self {
         match self.shares.sender_percent {
             100.. => self,

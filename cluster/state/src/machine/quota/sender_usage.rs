@@ -1,7 +1,9 @@
-//! Tracks each sender's pending messages across all mailboxes of a shard.
+//! Tracks the number and size of each sender's pending messages across all mailboxes of a shard.
 //!
-//! Usage is updated whenever a message is stored or removed, but the state machine does not enforce
-//! it. Leaders exchange their heavy senders and reject over-quota messages before proposing them.
+//! This usage is updated whenever a message is stored or removed, but the state machine does not
+//! enforce a limit on it. Instead, shard leaders tell each other about the *heavy* senders, whose
+//! usage has reached a threshold. A leader rejects a message before proposing it if the sender is
+//! over its quota.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -10,11 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::rows::{self, layout, senders::SenderCharge};
 
-/// Usage at which a sender counts as heavy and is reported to other leaders. With 16 shards, about
-/// 10% of a sender's quota can go unreported.
+/// Number or size of pending messages at which a shard reports a sender's usage to the leaders of
+/// other shards. Such a sender is called *heavy*. With 16 shards, about 10% of a sender's quota can
+/// stay below this threshold and go unreported.
 const HEAVY_THRESHOLD: UsageTotals = UsageTotals { messages: 32, bytes: 256 * 1024 };
-/// Maximum number of senders cached between checkpoints in addition to heavy senders (about 2 MB).
-/// The cache is flushed above this limit.
+/// Maximum number of senders whose usage is cached between checkpoints (about 2 MB). Above this
+/// limit, the cache is flushed. Senders with high usage are always cached and do not count toward
+/// the limit.
 const MAX_CACHED_SENDERS: usize = 16_384;
 /// Number of rows read per scan when loading heavy senders.
 const PAGE_ROWS: usize = 1_024;
@@ -58,12 +62,15 @@ pub(crate) struct ShardSenderUsage {
     cached: BTreeMap<u64, CachedUsage>,
     /// Number of senders loaded into the cache since the last flush.
     loaded_since_flush: usize,
-    /// Total bytes used by new devices, as `[current, flushed]`.
+    /// Total bytes stored for senders that were registered less than a day before they sent. The
+    /// first element is the current value, and the second is the value that was last written to the
+    /// rows.
     new_device_bytes: [u64; 2],
 }
 
 impl ShardSenderUsage {
-    /// Loads the heavy senders. Other senders are loaded on demand.
+    /// Loads the usage of the senders that have reached `HEAVY_THRESHOLD`. The usage of other
+    /// senders is loaded when it is needed.
     pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
         let (mut from, end) = layout::heavy_sender_range();
         let new_device_bytes = source.get(&layout::new_device_usage())?;
@@ -142,7 +149,8 @@ impl ShardSenderUsage {
     ) -> Result<UsageTotals, storage::Error> {
         match self.cached.get(&sender) {
             Some(cached) => Ok(cached.current),
-            // Heavy senders are always cached, so only the regular usage row needs to be read.
+            // Senders with high usage have separate rows, but are always cached. This sender is not
+            // cached, so only the row for normal usage needs to be read.
             None => {
                 let row = source.get(&layout::sender_usage(sender, false))?;
                 row.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
@@ -150,7 +158,8 @@ impl ShardSenderUsage {
         }
     }
 
-    /// Returns the usage of each heavy sender, keyed by the hash of its device id.
+    /// Returns the number and size of the pending messages of each sender that has reached
+    /// `HEAVY_THRESHOLD`. Senders are identified by the hash of their device id.
     pub(crate) fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
         let heavy_senders = self.cached.iter().filter(|(_, cached)| cached.current.is_heavy());
         heavy_senders.map(|(sender, cached)| (*sender, cached.current)).collect()
@@ -169,7 +178,8 @@ impl ShardSenderUsage {
         }
     }
 
-    /// Writes changed usage rows and evicts all but the heavy senders from the cache.
+    /// Writes the usage rows that have changed. Then evicts the senders whose usage is below
+    /// `HEAVY_THRESHOLD` from the cache.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         for (sender, cached) in &mut self.cached {
             let (current, flushed) = (cached.current, cached.flushed);
@@ -233,8 +243,8 @@ mod tests {
         let mut table = ShardSenderUsage::load(&rows).unwrap();
         assert_eq!(table.new_device_bytes(), 10);
         assert_eq!(table.heavy_senders(), [(7, heavy)]);
-        // The heavy sender drops below the threshold, and its row is deleted when its usage reaches
-        // 0.
+        // Remove messages until sender 7 no longer counts as a sender with high usage. Then remove
+        // the rest, which must delete the sender's usage row.
         table.remove(&rows, charge(7, 100)).unwrap();
         table.remove(&rows, charge(8, 10)).unwrap();
         table.flush(&mut rows);

@@ -7,7 +7,8 @@ use heliograph_storage::BlobId;
 
 use crate::model::{MailboxKey, Priority, Slot};
 
-/// The pseudo-slot of shard-wide rows, which sorts after every real slot.
+/// The key prefix of rows that belong to the whole shard. Other keys start with a slot (key space
+/// partition) number, and this value sorts after all of those.
 const SHARD_WIDE: u16 = u16::MAX;
 
 const DEVICE: u8 = 1;
@@ -24,7 +25,8 @@ const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
 const CLOCK: u8 = 3;
 const SEQ_FLOOR: u8 = 4;
-// Shard-wide kinds 5 to 11 are used by entities.
+// Among the rows that belong to the whole shard, the kind bytes 5 to 11 are already used in
+// `entities/layout.rs`.
 const BLOB: u8 = 12;
 const BLOB_TOMBSTONE: u8 = 13;
 const QUOTAS: u8 = 16;
@@ -54,13 +56,15 @@ pub(crate) fn device(mailbox: &MailboxKey) -> [u8; 19] {
     mailbox_prefix(DEVICE, mailbox)
 }
 
-/// Returns the key range of the device rows from `mailbox` to the end of its slot.
+/// Returns the range of storage keys for the device rows from `mailbox` to the end of its slot (its
+/// partition of the key space).
 pub(crate) fn device_range(mailbox: &MailboxKey) -> ([u8; 19], [u8; 20]) {
     let last = concat_key(&[&mailbox.slot().0.to_be_bytes(), &[DEVICE], &[0xff; 16], &[0]]);
     (device(mailbox), last)
 }
 
-/// Returns the key range of the mailbox rows from `from` to the end of its slot.
+/// Returns the range of storage keys for the mailbox rows from `from` to the end of its slot (its
+/// partition of the key space).
 pub(crate) fn mailbox_range(from: &MailboxKey) -> ([u8; 19], [u8; 20]) {
     let last = concat_key(&[&from.slot().0.to_be_bytes(), &[MAILBOX], &[0xff; 16], &[0]]);
     (mailbox(from), last)
@@ -88,12 +92,13 @@ pub(crate) enum MailboxRowKind {
     Message((Priority, u64)),
     /// A message's expiry index entry, with the expiry time.
     Expiry((Priority, u64), u64),
-    /// A message's id index entry, with the id hash.
+    /// A message's entry in the index that finds messages by id. The fields are the message's
+    /// priority and sequence number, and the hash under which it is indexed.
     Id((Priority, u64), u64),
 }
 
-/// Parses a key into its mailbox and row kind. Returns `None` for rows that the mailbox cache never
-/// holds.
+/// Parses a storage key, and returns the mailbox that the row belongs to and the kind of row.
+/// Returns `None` for kinds of rows that the mailbox cache never holds.
 pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKind)> {
     let is_shard_wide = key.starts_with(&SHARD_WIDE.to_be_bytes());
     let mailbox = || key.get(3..19)?.try_into().ok().map(MailboxKey);
@@ -114,20 +119,22 @@ pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKin
     }
 }
 
-/// The kinds of cached mailbox rows that a key range can contain.
+/// Describes which kinds of rows from the mailbox cache can lie in a range of storage keys. A scan
+/// of that range must include those cached rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MailboxRangeKind {
     None,
-    /// Mailbox rows of a single slot.
+    /// The key range contains only mailbox rows, all in the same slot (partition of the key space).
     Mailboxes,
-    /// Message rows of a single mailbox.
+    /// The key range contains only message rows of the given mailbox.
     MessagesOf(MailboxKey),
-    /// Id index entries of a single mailbox.
+    /// The key range contains only entries of the given mailbox's index of message ids.
     IdsOf(MailboxKey),
     Any,
 }
 
-/// Determines which kinds of cached mailbox rows the range `from <= key < to` can contain.
+/// Determines which kinds of rows from the mailbox cache can have a storage key in the range
+/// `from <= key < to`.
 pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
     let (Some(head), Some(end)) = (from.get(..3), to.get(..3)) else {
         return MailboxRangeKind::Any;
@@ -167,12 +174,14 @@ pub(crate) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
     concat_key(&[&message(mailbox, Priority::Low, u64::MAX), &[0]])
 }
 
-/// Returns the key of a retained message. It differs from [`message`] only in the kind.
+/// Returns the storage key of a retained message, which only a WebSocket Pong has confirmed. The
+/// key differs from the key that [`message`] returns only in the byte for the kind of row.
 pub(crate) fn retained(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
     concat_key(&[&mailbox_prefix(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
 }
 
-/// Returns the first key after the retained messages of one priority.
+/// Returns the exclusive end key for a mailbox's retained messages (confirmed only by a WebSocket
+/// Pong) of one priority.
 pub(crate) fn retained_end(mailbox: &MailboxKey, priority: Priority) -> [u8; 29] {
     concat_key(&[&retained(mailbox, (priority, u64::MAX)), &[0]])
 }
@@ -183,8 +192,9 @@ pub(crate) fn parse_message_position(key: &[u8]) -> Option<(Priority, u64)> {
     parse_position(*priority_byte, seq)
 }
 
-/// Returns a message's key in its mailbox's id index, which finds messages by the lower 64 bits of
-/// their fingerprint.
+/// Returns the storage key of a message's entry in the index that finds a mailbox's messages by id.
+/// The index uses the lower 64 bits of `fingerprint`, which is a hash of the recipient and the
+/// message id.
 pub(crate) fn id_index(
     mailbox: &MailboxKey,
     fingerprint: u128,
@@ -200,7 +210,8 @@ pub(crate) fn id_index(
     ])
 }
 
-/// Returns the part of a fingerprint that the id index uses: its lower 64 bits.
+/// Returns the lower 64 bits of a message's fingerprint (a hash of its recipient and id). The index
+/// of message ids stores only these bits.
 pub(crate) fn id_hash(fingerprint: u128) -> u64 {
     fingerprint as u64
 }
@@ -211,7 +222,7 @@ pub(crate) fn id_index_range(mailbox: &MailboxKey, fingerprint: u128) -> ([u8; 3
     (first, concat_key(&[&id_index(mailbox, fingerprint, (Priority::Low, u64::MAX)), &[0]]))
 }
 
-/// Parses the priority and sequence number from an id index key.
+/// Parses a message's priority and sequence number from its key in the index of message ids.
 pub(crate) fn parse_id_index_position(key: &[u8]) -> Option<(Priority, u64)> {
     let (priority_byte, seq) = key.get(27..36)?.split_first()?;
     parse_position(*priority_byte, seq)
@@ -249,7 +260,8 @@ pub(crate) fn expiry(
     ])
 }
 
-/// Returns the smallest expiry index key for time `expires_ms`.
+/// Returns the smallest key for the time `expires_ms` in the index that lists messages by expiry
+/// time.
 pub(crate) fn expiry_from(expires_ms: u64) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY], &expires_ms.to_be_bytes()])
 }
@@ -259,7 +271,8 @@ pub(crate) fn expiry_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY + 1]])
 }
 
-/// Parses an expiry index key into the expiry time, mailbox, priority and sequence number.
+/// Parses a key from the index that lists messages by expiry time. Returns the message's expiry
+/// time, mailbox, priority and sequence number.
 pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64)> {
     let expires_ms = u64::from_be_bytes(key.get(3..11)?.try_into().ok()?);
     let mailbox = MailboxKey(key.get(11..27)?.try_into().ok()?);
@@ -298,14 +311,15 @@ pub(crate) fn quota_overrides() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTA_OVERRIDES]])
 }
 
-/// Returns the key of a sender's usage row. Heavy senders have a separate key range so that they
-/// can be loaded together.
+/// Returns the storage key of the row that counts a sender's pending messages. Senders with high
+/// usage (`is_heavy`) have a separate key range, so that one scan can load them all.
 pub(crate) fn sender_usage(sender: u64, is_heavy: bool) -> [u8; 11] {
     let kind = if is_heavy { HEAVY_SENDER_USAGE } else { SENDER_USAGE };
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind], &sender.to_be_bytes()])
 }
 
-/// Returns the key range of the heavy senders' usage rows.
+/// Returns the range of storage keys for the rows that count the pending messages of senders with
+/// high usage.
 pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
     (
         sender_usage(0, true).to_vec(),
@@ -313,7 +327,8 @@ pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
     )
 }
 
-/// Returns the key of the combined usage of all new devices.
+/// Returns the storage key of the row that counts the bytes stored for all new devices (registered
+/// less than a day before they sent).
 pub(crate) fn new_device_usage() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[NEW_DEVICE_USAGE]])
 }
@@ -323,7 +338,8 @@ pub(crate) fn parse_usage_sender(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
 }
 
-/// Returns the key of the sequence number floor that is set when a cluster is restored.
+/// Returns the storage key of the lower bound for new sequence numbers. This bound is set when a
+/// cluster is restored from a backup.
 pub(crate) fn seq_floor() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[SEQ_FLOOR]])
 }
@@ -348,7 +364,8 @@ pub(crate) fn parse_blob_id(key: &[u8]) -> Option<BlobId> {
     Some(BlobId(key.get(3..)?.try_into().ok()?))
 }
 
-/// Returns the key of a released blob's tombstone.
+/// Returns the storage key of the tombstone for a deleted blob (a large file or message). The
+/// tombstone prevents a duplicate command from adding the blob again.
 pub(crate) fn blob_tombstone(id: BlobId) -> [u8; 19] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB_TOMBSTONE], &id.0])
 }
@@ -366,7 +383,7 @@ pub enum RowKind {
     Device,
     /// An API key's row.
     ApiKey,
-    /// The row of a pending or retained message.
+    /// The row of a message that is stored in a mailbox.
     Message,
     /// A message's entry in the expiry index.
     Expiry {
@@ -375,7 +392,8 @@ pub enum RowKind {
     },
 }
 
-/// Returns the kind of row that a key identifies, or `None` for kinds that are not counted.
+/// Returns the kind of row that a storage key belongs to, or `None` for kinds that statistics do
+/// not count.
 pub fn row_kind(key: &[u8]) -> Option<RowKind> {
     let (slot, rest) = key.split_first_chunk()?;
     match (u16::from_be_bytes(*slot), *rest.first()?) {
@@ -402,7 +420,8 @@ mod tests {
 
     #[test]
     fn key_encoding_is_stable() {
-        // The slot 0xaba is the first 12 bits of the mailbox hash.
+        // The keys of a mailbox's rows start with `0aba`. This is the mailbox's slot (key space
+        // partition), which is the first 12 bits of `MAILBOX_KEY`.
         assert_eq!(hex(&device(&MAILBOX_KEY)), format!("0aba01{HASH}"));
         assert_eq!(hex(&api_key(Slot(0x0aba), 7)), "0aba020000000000000007");
         assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("0aba03{HASH}"));

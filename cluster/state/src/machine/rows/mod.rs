@@ -37,12 +37,15 @@ pub struct DeviceRow {
     /// The device's Ed25519 public key, or the hash of a public key of another type.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Shard time at which the device was registered or released by an operator, in milliseconds
-    /// since the Unix epoch. Each registration updates it until an API key is used.
+    /// Time at which the device registered, or at which an operator reassigned its id. It is in
+    /// milliseconds since the Unix epoch, on the shard's replicated clock.
+    ///
+    /// Until one of the device's API keys is used, each new registration updates this time.
     pub registered_ms: u64,
     /// The ids of the device's API keys, oldest first.
     pub key_ids: Vec<u64>,
-    /// The evidence that the current owner has given for owning the device id.
+    /// How the current owner has shown that the device id is theirs: by signing a registration, by
+    /// using an API key, by both, or not at all.
     #[serde(default)]
     pub ownership: OwnershipProof,
     /// Recovery codes that can move the device to another phone.
@@ -79,20 +82,23 @@ impl Serialize for DeviceRow {
     }
 }
 
-/// One device's side of a link to another device.
+/// A link from one device to another device of the same user, which receives copies of its
+/// messages. Each of the two devices stores its own `LinkRow`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRow {
     /// The random link id, shared by both devices.
     pub id: u64,
-    /// The id of the peer device.
+    /// The id of the device at the other end of the link.
     pub device: DeviceId,
     /// The peer device's mailbox.
     pub mailbox: MailboxKey,
     /// The shard of the peer's mailbox, or `None` if both mailboxes are in the same shard.
     pub shard: Option<ShardId>,
-    /// Bytes prepended to the content of each copy sent to the peer.
+    /// Bytes that are put in front of a message's content when the message is copied to the linked
+    /// device.
     pub content_prefix: Bytes,
-    /// Opaque data that the peer device provided when the link was created.
+    /// Data that the device at the other end of the link provided when the link was created. The
+    /// shard does not interpret it.
     pub peer_data: Bytes,
 }
 
@@ -113,27 +119,28 @@ pub(super) fn write_device(
     target.put(&layout::device(mailbox), encode(device, DEVICE_ROW_BYTES));
 }
 
-/// The ownership state of a device id: whether its public key was proven and whether an API key was
-/// used.
+/// How firmly a device id is owned. This depends on whether the owner has signed a registration,
+/// and whether an API key of the device has been used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum OwnershipProof {
-    /// The owner proved the public key and used an API key, or registered under the legacy rules.
+    /// The owner has signed a registration and has used an API key. Devices that registered under
+    /// `RegistrationRules::Legacy` also have this state.
     #[default]
     Established,
-    /// The device registered without proving its public key and has not used an API key yet.
+    /// The device registered without a signature and has not used an API key yet.
     Claimed,
-    /// The owner proved the public key but has not used an API key yet.
+    /// The owner has signed a registration but has not used an API key yet.
     Proven,
-    /// The id belongs to the client that first used an API key, but the public key was never
-    /// proven.
+    /// The device has used an API key but has never signed a registration. The device id belongs to
+    /// the client that first used an API key.
     UsedUnproven,
     /// An operator banned the device id, so it cannot be registered.
     Banned,
 }
 
 impl OwnershipProof {
-    /// Returns `true` if none of the device's API keys has been used yet.
+    /// Returns `true` if this ownership state means that the device has not used any API key yet.
     pub fn is_unused(self) -> bool {
         matches!(self, Self::Claimed | Self::Proven)
     }
@@ -159,7 +166,8 @@ impl TryFrom<u8> for OwnershipProof {
     }
 }
 
-/// A stored API key, keyed by slot and key id.
+/// A stored API key. The row's storage key consists of the slot (key space partition) of the device
+/// and the id of the API key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKeyRow {
     /// The device's mailbox.
@@ -169,7 +177,8 @@ pub struct ApiKeyRow {
     /// The keyed BLAKE3 hash of the API key's secret.
     #[serde(with = "serde_bytes")]
     pub hash: [u8; 32],
-    /// The id of the API key to revoke when this key is first used.
+    /// If this API key was issued to replace an older key, the id of that older key. The older key
+    /// is revoked when this key is first used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
 }
@@ -192,7 +201,8 @@ pub(crate) struct MailboxRow {
     /// Contact settings and per-sender usage, if there are any.
     #[serde(default)]
     pub(super) senders: Option<Box<SendersRow>>,
-    /// Usage of retained messages, which is not included in `queues`, `bytes` or `senders`.
+    /// The number and size of the retained messages, which only a WebSocket Pong has confirmed.
+    /// These messages are not counted in `queues`, `bytes` or `senders`.
     #[serde(default)]
     pub(super) retained: RetainedUsage,
 }
@@ -218,16 +228,20 @@ impl Serialize for MailboxRow {
     }
 }
 
-/// The space that the retained messages of a mailbox use.
+/// The number and size of a mailbox's retained messages. A retained message was confirmed only by a
+/// WebSocket Pong, and is kept for REST reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetainedUsage {
-    /// Number of retained messages.
+    /// Number of messages that were confirmed only by a WebSocket Pong and are still kept.
     pub(super) count: u32,
-    /// Total size of the retained messages' rows and blobs, in bytes.
+    /// Total size in bytes of the messages that were confirmed only by a WebSocket Pong, including
+    /// content stored outside their rows.
     pub(super) bytes: u64,
-    /// An upper bound on the part of `bytes` that new devices sent. It still counts against the
-    /// cluster-wide limit for new devices, which could otherwise fill the disks by sending to each
-    /// other.
+    /// An upper bound on the part of `bytes` that was sent by new devices (registered less than a
+    /// day earlier).
+    ///
+    /// These bytes still count toward the cluster-wide storage limit for new devices. Otherwise,
+    /// new devices could fill the disks by sending to each other.
     pub(super) new_device_bytes: u64,
 }
 
@@ -273,8 +287,8 @@ impl MailboxRow {
         self.queue_mut(priority).count -= 1;
     }
 
-    /// Subtracts a removed message from its sender's share. Returns the amount subtracted, or
-    /// `None` if the sender has no tracked usage.
+    /// Subtracts a removed message from its sender's usage in this mailbox. Returns the amount
+    /// subtracted, or `None` if the mailbox does not track usage for that sender.
     pub(super) fn release_sender_charge(
         &mut self,
         sender: u64,
@@ -303,11 +317,14 @@ pub(super) struct MessageRow<'a> {
     pub(super) ordinal: u64,
     pub(super) accepted_ms: u64,
     pub(super) expires_ms: u64,
-    /// Whether the message id needs a suffix, because another sender's message had the same id when
-    /// this message was accepted.
+    /// Whether the recipient sees the message id with a suffix that makes it unique. The suffix is
+    /// needed if a message from another sender had the same id when this message was accepted.
     pub(super) has_suffix: bool,
-    /// Pending messages from other senders that had the same id. Releases without the feature
-    /// `SenderControls` delay this message until those messages are removed.
+    /// The priority and sequence number of each message from another sender that had the same id
+    /// and was pending when this message was accepted.
+    ///
+    /// Older releases, which lack the feature `SenderControls`, deliver this message only after
+    /// those messages are removed.
     pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
@@ -359,7 +376,8 @@ impl MessageRow<'_> {
         })
     }
 
-    /// Returns the sender and the message id that the recipient sees, including any suffix.
+    /// Returns the sender's device id and the message id as the recipient sees it. The message id
+    /// has a suffix if another sender used the same id.
     fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
         let sender = DeviceId::new(self.sender).map_err(|_| corruption("sender"))?;
         let id = MessageId::new(self.message_id).map_err(|_| corruption("message id"))?;
@@ -404,12 +422,13 @@ impl GapsRow {
         }
     }
 
-    /// Drops the ranges that end at or before `seq`.
+    /// Removes the ranges of skipped sequence numbers that end at or before `seq`.
     pub(super) fn prune_through(&mut self, seq: u64) {
         self.ranges.retain(|(_, to, _)| *to > seq);
     }
 
-    /// Returns the ranges that overlap `from..end`, clipped to that interval.
+    /// Returns the ranges of skipped sequence numbers that overlap `from..end`, shortened to fit in
+    /// that interval.
     pub(super) fn within(&self, from: u64, end: u64) -> Vec<Gap> {
         let overlapping =
             self.ranges.iter().filter(|(first, last, _)| *first < end && *last >= from);
@@ -432,10 +451,12 @@ pub(super) struct ClockRow {
     pub(super) next_dedup_bucket: u64,
 }
 
-/// The lower bound for new sequence numbers in a cluster that was restored from a backup.
+/// The stored lower bound for new message sequence numbers. Restoring a cluster from a backup
+/// raises this bound, so that no sequence number is used twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SeqFloorRow {
-    /// Newly accepted messages get sequence numbers above this value.
+    /// After a restore from a backup, newly accepted messages get sequence numbers above this
+    /// value.
     pub(super) floor: u64,
 }
 
@@ -501,17 +522,20 @@ mod tests {
             shard.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
         let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
         let expected = [
-            // Device row: `[device, public key, registration time, key ids]`.
+            // The expected device row. Its fields are
+            // `[device, public key, registration time, key ids]`.
             format!(
                 "0aba01{hash} 0194aa6465766963652d313731c420{sevens}cd03e89109",
                 sevens = "07".repeat(32)
             ),
             // API key row: `[mailbox, device, hash]`.
             format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
-            // Mailbox row: `[[last_seq, count, gaps] per priority, bytes, total_accepted]`.
+            // The expected mailbox row. It holds `[last_seq, count, gaps]` for each priority,
+            // followed by `bytes` and `total_accepted`.
             format!("0aba03{hash} 01939493000000930302019300000093000000 5703"),
-            // Message rows: `[fingerprint, ordinal, accepted_ms, expires_ms, has_suffix,
-            // blocked_by, sender, message_id, content]`.
+            // The expected rows of the two pending messages. Their fields are `[fingerprint,
+            // ordinal, accepted_ms, expires_ms, has_suffix, blocked_by, sender, message_id,
+            // content]`.
             format!(
                 "0aba04{hash}fe0000000000000001 \
                  0199c4100000000000000000000000000000010200cd03e8cd03f2c290a173a16dc407636f6e74656e74"
@@ -521,23 +545,26 @@ mod tests {
                  0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
                  c407636f6e74656e74"
             ),
-            // Gaps row: `[[[first, last, reason]]]`.
+            // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
+            // each skipped range.
             format!("0aba05{hash}fe 01919193030302"),
-            // Entries of the message id index.
+            // The expected entries of the index that finds messages by their id.
             format!("0aba06{hash}0000000000000102fe0000000000000001 01"),
             format!("0aba06{hash}0000000000000102fe0000000000000002 01"),
             // Entries of the expiry index.
             format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
             format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
-            // Deduplication bucket: `[start_ms, [[fingerprint, sender, content, seq, offset_ms,
-            // priority, status, send_number]]]`.
+            // The expected row of the deduplication table. It holds `start_ms`, followed by
+            // `[fingerprint, sender, content, seq, offset_ms, priority, status, send_number]` for
+            // each accepted message.
             "ffff020000000000000000 \
              0192cd03e893 \
              98c41000000000000000000000000000000102 03040100010000 \
              98c41000000000000000000000000000000102 05040200010000 \
              98c41000000000000000000000000000000506 03040300010200"
                 .to_owned(),
-            // Clock row: `[time_ms, next_dedup_bucket]`.
+            // The expected row for the shard's clock. Its fields are
+            // `[time_ms, next_dedup_bucket]`.
             "ffff03 0192cd03e901".to_owned(),
         ];
         for (row, expected) in rows.iter().zip(&expected) {

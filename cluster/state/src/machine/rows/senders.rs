@@ -8,14 +8,16 @@ use crate::machine::{MessageOrigin, SenderShares};
 /// Maximum number of senders with pending messages in one mailbox. Each sender takes up to 25 bytes
 /// in the mailbox's row, which is limited to 64 KiB.
 const MAX_SENDERS: usize = 2_000;
-/// Number of additional sender entries reserved for approved senders.
+/// Number of senders that a mailbox tracks in addition to `MAX_SENDERS`. Only senders that the
+/// mailbox's owner has approved can use these extra entries.
 const APPROVED_SENDER_RESERVE: usize = 100;
 
 /// The part of a mailbox's row that holds contact settings and per-sender usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SendersRow {
     pub(crate) accept_policy: AcceptPolicy,
-    /// The fingerprint of the mailbox's own device, or 0 until the device sets an accept policy.
+    /// The hash that identifies the mailbox's own device as a sender, so that the device can always
+    /// send to itself. It is 0 until the device sets a policy for accepting senders.
     pub(crate) own_fingerprint: u64,
     /// Number of contact rows that belong to the mailbox.
     pub(crate) contact_count: u32,
@@ -37,11 +39,12 @@ struct SenderUsageRow {
     sender: u64,
     messages: u32,
     bytes: u64,
-    /// Whether the sender was a new device when any of its pending messages arrived.
+    /// Whether the sender had been registered for less than a day when any of its pending messages
+    /// arrived.
     is_new_device: bool,
 }
 
-/// The usage that one message adds to its sender's quota.
+/// The size of one message and the sender whose quota usage it counts toward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SenderCharge {
     pub(crate) sender: u64,
@@ -49,10 +52,10 @@ pub(crate) struct SenderCharge {
     pub(crate) is_new_device: bool,
 }
 
-/// Returns the key under which a sender's usage is tracked: the first 8 bytes of the BLAKE3 hash of
-/// its device id.
+/// Returns the hash that identifies a sender in quota accounting: the first 8 bytes of the BLAKE3
+/// hash of the sender's device id.
 ///
-/// The key can be recomputed from a message row, which stores the device id.
+/// A message row stores the sender's device id, so the hash can be computed again from the row.
 pub fn hash(sender: &str) -> u64 {
     let mut prefix = [0; 8];
     prefix.copy_from_slice(&blake3::hash(sender.as_bytes()).as_bytes()[..8]);
@@ -60,15 +63,18 @@ pub fn hash(sender: &str) -> u64 {
 }
 
 impl SendersRow {
-    /// Returns `true` if all fields have their default values.
+    /// Returns `true` if the mailbox has default contact settings and tracks nothing about its
+    /// senders, so that all fields have their default values.
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns `true` if another message of size `bytes` fits in its sender's share of the mailbox.
+    /// Returns `true` if a sender may add a message of size `bytes` without exceeding its share of
+    /// the mailbox.
     ///
-    /// A message from a new device must also fit in the combined share for new devices. An unused
-    /// share always fits one message, unless the mailbox has too many senders.
+    /// A device that is less than a day old must also stay within the combined share for all such
+    /// devices. The first message in a share is allowed regardless of its size, unless the mailbox
+    /// already has too many senders.
     pub(crate) fn has_capacity(
         &self,
         (sender, origin, bytes): (u64, MessageOrigin, u64),
@@ -111,7 +117,8 @@ impl SendersRow {
         })
     }
 
-    /// Adds a message to its sender's usage. Returns `true` if the sender counts as a new device.
+    /// Adds a message to its sender's usage in this mailbox. Returns `true` if the sender counts as
+    /// a new device (registered less than a day ago).
     pub(crate) fn add(&mut self, sender: u64, origin: MessageOrigin, bytes: u64) -> bool {
         let is_new_device = origin == MessageOrigin::NewDevice;
         let index = self.find(sender).unwrap_or_else(|index| {
@@ -126,10 +133,11 @@ impl SendersRow {
         usage.is_new_device
     }
 
-    /// Subtracts a removed message from its sender's usage. Returns the amount subtracted, or
-    /// `None` if the sender has no tracked usage.
+    /// Subtracts a removed message from its sender's usage in this mailbox. Returns the amount
+    /// subtracted, or `None` if no usage is tracked for the sender.
     ///
-    /// Messages that were never counted are subtracted too, but usage never drops below 0.
+    /// The removed message may be one that was never added to the usage. It is subtracted anyway,
+    /// but the usage never drops below 0.
     pub(crate) fn remove(&mut self, sender: u64, bytes: u64) -> Option<SenderCharge> {
         let index = self.find(sender).ok()?;
         let usage = &mut self.usage[index];

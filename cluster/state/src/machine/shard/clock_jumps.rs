@@ -1,8 +1,10 @@
 //! Applies jumps of the wall clock to a shard.
 //!
-//! Confirming a forward jump does not move shard time, because that would also expire the data that
-//! was written after the jump. Instead, the following `Expire` commands scan the deadlines that
-//! fall into the skipped time, and expire only the messages and timers from before the jump.
+//! When a forward jump is confirmed as correct, the shard's replicated clock does not move. Moving
+//! it would also expire the data that was written after the jump.
+//!
+//! Instead, the next `Expire` commands scan for deadlines that lie in the period that the jump
+//! skipped. They expire only the messages and timers that were created before the jump.
 
 use std::sync::Arc;
 
@@ -21,21 +23,25 @@ use crate::machine::{
     time::calendar::SkippedTime,
 };
 
-/// A shard's calendar and the progress of its scan for data expired by a clock jump. This state is
-/// stored only after the first jump.
+/// What a shard knows about jumps of the wall clock: the mapping from its own clock to dates, and
+/// the progress of expiring the data that a jump made due. This state is stored only after the
+/// first jump.
 #[derive(Debug, Default)]
 pub(super) struct ClockJumpState {
     calendar: Arc<Calendar>,
     catch_up: Option<CatchUpScan>,
 }
 
-/// A scan for data that expired in the time that a confirmed jump skipped.
+/// The progress of a scan that runs after a forward jump of the wall clock is confirmed. The scan
+/// finds the messages and timers whose deadlines lie in the period that the jump skipped.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct CatchUpScan {
     skipped: SkippedTime,
-    /// The key at which the scan of the expiry index continues. `None` when that scan is complete.
+    /// The key at which to continue scanning the index of message expiry times. It is `None` once
+    /// that scan is complete.
     next_message: Option<Bytes>,
-    /// The key at which the scan of entity timers continues. `None` when that scan is complete.
+    /// The key at which to continue scanning for timers that the clock jump made due. It is `None`
+    /// once that scan is complete.
     next_timer: Option<Bytes>,
 }
 
@@ -56,7 +62,8 @@ impl ClockJumpState {
 }
 
 impl ShardStateMachine {
-    /// Returns the mapping from shard time to dates.
+    /// Returns the calendar, which converts times on the shard's replicated clock to wall clock
+    /// dates.
     pub fn calendar(&self) -> &Arc<Calendar> {
         &self.clock_jumps.calendar
     }
@@ -66,14 +73,16 @@ impl ShardStateMachine {
         target: &mut (impl RowsWrite + ?Sized),
         ClockCommand { wall_ms, action }: ClockCommand,
     ) -> Outcome {
-        // The extra millisecond separates the data written before this command from the data after.
+        // Advance the shard's clock by 1 ms, so that data written after this command has a later
+        // timestamp than data written before it.
         self.time_ms = self.time_ms.saturating_add(1);
         let calendar = Arc::make_mut(&mut self.clock_jumps.calendar);
         calendar.observe(self.time_ms, wall_ms);
         let is_adjusted = match action {
             None => false,
             Some(ClockAction::Confirm) => calendar.confirm(self.time_ms).is_some_and(|skipped| {
-                // The empty key sorts first, so both scans start at the beginning.
+                // Start the scans for expired messages and due timers at the empty key, which sorts
+                // before all other keys.
                 let (next_message, next_timer) = (Some(Bytes::new()), Some(Bytes::new()));
                 self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
                 true
@@ -81,15 +90,16 @@ impl ShardStateMachine {
             Some(ClockAction::Reset) => calendar.reset(wall_ms),
         };
         if is_adjusted && action == Some(ClockAction::Reset) {
-            // The confirmation that started the scan was a mistake. Stop the scan so that no more
-            // data expires.
+            // The date was reset, so any earlier confirmation of a forward jump was a mistake. Stop
+            // expiring the data that the jump made due.
             self.clock_jumps.catch_up = None;
         }
         self.clock_jumps.write(target);
         Outcome::ClockAdjusted(is_adjusted)
     }
 
-    /// Converts the date in an operator's release to shard time, which device rows use.
+    /// Converts the time of an operator's request to reassign a device id from a wall clock date to
+    /// the shard's replicated clock. Device rows store their times on that clock.
     pub(super) fn release_in_shard_time(&self, release: &ReleaseDevice) -> ReleaseDevice {
         let offset_ms = self.calendar().offsets().confirmed_ms;
         let requested_ms = match release.requested_ms {
@@ -99,8 +109,9 @@ impl ShardStateMachine {
         ReleaseDevice { requested_ms, ..release.clone() }
     }
 
-    /// Records the creation time on timers set after a clock jump, so that the catch-up scan does
-    /// not fire them.
+    /// If the shard is handling a forward jump of the wall clock, stores the creation time in each
+    /// timer that `command` has set. The scan for timers that the jump made due then skips these
+    /// new timers.
     pub(super) fn stamp_timers(
         &self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -116,7 +127,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Continues to expire the data that a confirmed jump made due. Checks up to `limit` messages.
+    /// Continues to expire the messages and fire the timers that became due when a forward jump of
+    /// the wall clock was confirmed. Checks up to `limit` messages per call.
     pub(super) fn catch_up<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -131,8 +143,8 @@ impl ShardStateMachine {
             next_message = self.expire_skipped(ctx, skipped, &from, limit as usize)?;
         }
         if let Some(from) = next_timer {
-            // Most entries in the due index are idempotency keys, which are cheap to skip, so use a
-            // larger limit.
+            // Use a larger limit for timers than for messages. Most entries in the index of due
+            // times are idempotency keys, which are cheap to skip.
             next_timer =
                 entities::fire_skipped_timers(ctx.rows, skipped, &from, MAX_EXPIRE_BATCH as usize)?;
             ctx.emit(|| Effect::EntityMessagesPending);
@@ -144,8 +156,11 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Expires messages written before a confirmed jump, checking up to `limit` index entries.
-    /// Returns the key to continue at, if any.
+    /// Expires the messages that were accepted before a confirmed forward jump of the wall clock
+    /// and that the jump made due.
+    ///
+    /// Checks up to `limit` entries in the index of expiry times. Returns the key at which the next
+    /// call must continue, or `None` if the scan is complete.
     fn expire_skipped<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -161,8 +176,9 @@ impl ShardStateMachine {
             let (_, mailbox, priority, seq) =
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
             let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
-            // Skip retained messages, which have no pending row. Their retention may have started
-            // after the jump.
+            // A message that only a WebSocket Pong has confirmed (a retained message) has no row
+            // under this key. Skip it, because its retention period may have started after the
+            // clock jump.
             let Some(value) = value else { continue };
             if rows::decode::<MessageRow<'_>>(&value)?.accepted_ms < skipped.written_before_ms {
                 let (position, reason) = ((priority, seq), RemovalReason::Expired);
@@ -178,7 +194,7 @@ impl ShardStateMachine {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of how a shard applies jumps of the wall clock.
+    //! Tests of how a shard handles its messages, timers and dates when the wall clock jumps.
 
     use heliograph_cluster_api::entities::{
         ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
@@ -208,7 +224,8 @@ mod tests {
         shard
     }
 
-    /// Applies a clock command and reloads the machine. Returns whether the confirmed date changed.
+    /// Reports a wall clock time to the shard, and then reloads the state machine from its rows.
+    /// Returns whether the shard changed its date.
     fn report_clock(shard: &mut TestShard, wall_ms: u64, action: Option<ClockAction>) -> bool {
         let outcome = shard.apply_one(Command::Clock(ClockCommand { wall_ms, action }));
         shard.reload();
@@ -247,7 +264,8 @@ mod tests {
         entities::queries::counts(&shard.merged_rows()).unwrap().inbox_len
     }
 
-    /// Expires everything that is due at `time_ms`, one message at a time and across restarts.
+    /// Expires all messages and timers that are due at `time_ms`. Expires one message per command,
+    /// and reloads the state machine after each command to simulate a restart.
     fn expire(shard: &mut TestShard, time_ms: u64) {
         shard.advance_to(time_ms);
         for _ in 0..20 {
@@ -289,7 +307,8 @@ mod tests {
 
         assert!(
             !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
-            "a reverted jump should leave nothing to confirm"
+            "there should be no jump to confirm after the wall clock has returned to the right \
+             time"
         );
         assert_eq!(**shard.machine.calendar(), Calendar::default());
         assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
@@ -309,7 +328,7 @@ mod tests {
         set_timer(&mut shard, 4, HOUR / 2);
         assert!(
             !report_clock(&mut shard, BASE_MS + 2 * DAY + 1, RESET),
-            "a reset should never move the date forward"
+            "a clock reset should be refused when the wall clock has jumped forward"
         );
         assert!(report_clock(&mut shard, BASE_MS + 2 * DAY + 2, CONFIRM));
         send(&mut shard, "after", HOUR / 2);
@@ -339,13 +358,14 @@ mod tests {
 
     #[test]
     fn reset_corrects_dates_and_keeps_remaining_ttl() {
-        // Simulate release 0.2.0, which let shard time follow a wall clock that was a year ahead.
+        // Start with the shard's clock a year in the future. This could happen in release 0.2.0,
+        // where that clock followed a wrong wall clock.
         let mut shard = shard_at(BASE_MS + YEAR);
         assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
         set_timer(&mut shard, 1, DAY);
         assert!(
             !report_clock(&mut shard, BASE_MS + 1, CONFIRM),
-            "a confirmation should never move the date backward"
+            "a clock confirmation should be refused when the wall clock has jumped backward"
         );
         assert!(!shard.machine.calendar().is_jump_stable(BASE_MS + 2 * YEAR, DAY));
         assert_eq!(send(&mut shard, "corrected", 2 * DAY), BASE_MS + 1);

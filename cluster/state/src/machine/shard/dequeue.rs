@@ -53,7 +53,9 @@ impl ShardStateMachine {
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
             let position = (priority, seq);
             let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
-            let reason = reason.ok_or(rows::corruption("expiry index entry has no message row"))?;
+            let reason = reason.ok_or(rows::corruption(
+                "the index of expiry times lists a message whose row does not exist",
+            ))?;
             if reason == RemovalReason::Acknowledged {
                 ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
                 continue;
@@ -111,7 +113,7 @@ impl ShardStateMachine {
         if !contacts::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
             .is_accepted
         {
-            // A sender that the mailbox no longer accepts gets no receipt.
+            // Send no delivery receipt if the mailbox no longer accepts messages from this sender.
             return Ok(());
         }
         match reason {
@@ -127,10 +129,12 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Removes a pending or retained message. Returns the reason that was recorded, or `None` if
+    /// Removes a message from a mailbox. Returns the removal reason that was recorded, or `None` if
     /// there is no such message.
     ///
-    /// A retained message that expires counts as acknowledged: its Pong has become final.
+    /// The message may be a retained one, which only a WebSocket Pong has confirmed. If such a
+    /// message expires, it is recorded as acknowledged, because the Pong then counts as the final
+    /// confirmation.
     pub(super) fn remove<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,

@@ -1,4 +1,5 @@
-//! Stores messages in mailboxes, enforcing send order, deduplication and quotas.
+//! Stores messages in mailboxes. It keeps each connection's messages in order, detects duplicates
+//! and enforces quotas.
 
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsWrite};
@@ -23,8 +24,12 @@ use crate::{
     model::{MAX_CONTENT_BYTES, Message, Priority},
 };
 
-/// Maximum number of pending messages with the same id under the legacy collision rules. More
-/// collisions indicate an attack, and each one makes the message's row larger.
+/// Maximum number of pending messages in a mailbox that may have the same message id. This limit
+/// applies only to messages with `MessageOrigin::Unspecified`, which follow the rules of older
+/// releases.
+///
+/// More messages with the same id indicate an attack, and each of them makes the row of the next
+/// one larger.
 pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
 /// Maximum size of a message row excluding sender, id and content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -33,7 +38,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64;
 const RECEIPT_BYTES: usize = 512;
 
 impl ShardStateMachine {
-    /// Stores a message, unless its predecessor in the send order has not been processed yet.
+    /// Stores a message in its mailbox. Rejects the message if the preceding message from the same
+    /// connection has not been processed yet.
     pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -178,8 +184,9 @@ impl ShardStateMachine {
         self.dedup.insert(entry, self.time_ms, rows)
     }
 
-    /// Returns the outcome for a message id that the same sender has already used, and records the
-    /// new send number.
+    /// Handles a message whose id the same sender has already used, and returns the outcome: a
+    /// duplicate, or a conflict if the content differs. Also records the message's new number in
+    /// the order of its connection.
     fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
         if enqueue.order.number > 0 {
             let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;
@@ -192,7 +199,8 @@ impl ShardStateMachine {
     }
 }
 
-/// Acquires the message's blob and stores its receipt request, if it has them.
+/// If the message's content is in a blob, records that the message references that blob. If the
+/// sender requested a delivery receipt, stores that request.
 fn store_blob_and_receipt(
     target: &mut (impl RowsWrite + ?Sized),
     mailbox: &mut MailboxRow,
@@ -216,7 +224,7 @@ fn encode_message(row: &MessageRow<'_>) -> Bytes {
     rows::encode(row, bytes)
 }
 
-/// Builds the message as it is delivered to the recipient.
+/// Builds the `Message` that is delivered to the recipient from an `Enqueue` command.
 fn build_message(
     enqueue: &Enqueue,
     seq: u64,

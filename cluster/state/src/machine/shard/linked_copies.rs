@@ -19,8 +19,9 @@ use crate::{
     model::{MAX_INLINE_CONTENT_BYTES, Priority, UploadedBlob},
 };
 
-/// Extra bytes allowed in a copied message's row for the link's content prefix. The MOSA frontend
-/// needs 145 bytes.
+/// Number of bytes by which a copy for a linked device may exceed the normal limit on message
+/// content. This leaves room for the prefix that is put in front of the content of each copy. The
+/// prefix of the MOSA protocol frontend is 145 bytes long.
 const MAX_CONTENT_PREFIX_BYTES: usize = 256;
 
 impl ShardStateMachine {
@@ -32,13 +33,14 @@ impl ShardStateMachine {
     ) -> Result<(), storage::Error> {
         let links = read_links(ctx.rows, &enqueue.mailbox)?;
         if links.is_empty() {
-            // The links were removed or the device was reset, so clear the stale `has_links` flag.
+            // The device no longer has links to other devices, because they were removed or the
+            // device was reset. Clear the mailbox's outdated `has_links` flag.
             let row = &mut ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?.row;
             if let Some(senders) = &mut row.senders {
                 senders.has_links = false;
             }
         }
-        // The device that sent the message does not need a copy.
+        // Send a copy to each linked device, except to the device that sent the message.
         for link in links.iter().filter(|link| link.device != enqueue.sender) {
             let copy = RoutedMessage::LinkedCopy(make_copy(enqueue, link).into());
             let routed = entities::route(ctx.rows, link.shard, &copy)?;
@@ -50,8 +52,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Stores message copies in linked devices' mailboxes. A copy is dropped if its recipient does
-    /// not have the link.
+    /// Stores copies of messages in the mailboxes of linked devices. A copy is dropped if the
+    /// receiving device has not stored the same link id.
     pub(super) fn enqueue_copies<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -70,7 +72,8 @@ impl ShardStateMachine {
     }
 }
 
-/// The route by which a message reaches a mailbox.
+/// How a message reaches a mailbox: directly from its sender, or as a copy of a message for a
+/// linked device.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EnqueuePath {
     Direct,
@@ -79,17 +82,22 @@ pub(super) enum EnqueuePath {
 }
 
 impl EnqueuePath {
-    /// Returns whether the message id needs a suffix to be unique, and the pending messages that
-    /// must be removed before this message is delivered.
+    /// Decides how to handle a message whose id another sender may already have used in the same
+    /// mailbox.
+    ///
+    /// Returns whether the id needs a suffix to be unique. Also returns the pending messages with
+    /// the same id, which older releases require to be removed before they deliver this message.
     pub(super) fn resolve_id_collision(
         self,
         enqueue: &Enqueue,
         duplicates: &[DedupMatch],
     ) -> (bool, Vec<(Priority, u64)>) {
         match enqueue.origin {
-            // The id of a linked copy already has a suffix.
+            // A copy for a linked device needs no further suffix, because `make_copy` has already
+            // made its id unique.
             _ if self == Self::LinkedCopy => (false, Vec::new()),
-            // Match the behavior of releases that do not support message id suffixes.
+            // Behave like older releases, which do not support suffixes on message ids: list the
+            // pending messages that have the same id.
             MessageOrigin::Unspecified => {
                 let pending = duplicates
                     .iter()
@@ -113,8 +121,9 @@ impl EnqueuePath {
         }
     }
 
-    /// Returns `true` if the message may reference the blob. A copy within the same shard shares
-    /// the original's blob.
+    /// Returns `true` if the message may reference the uploaded blob that holds its content. A copy
+    /// for a linked device may also reference a blob that the original message in the same shard
+    /// already uses.
     pub(super) fn can_acquire_blob(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -125,8 +134,9 @@ impl EnqueuePath {
         Ok(is_shared || blobs.can_acquire(rows, time_ms, uploaded)?)
     }
 
-    /// Returns `true` if the message must be rejected, given that the mailbox's contact settings do
-    /// not accept its sender.
+    /// Decides whether to reject a message from a sender that the mailbox's contact settings do not
+    /// accept. Returns `false` for the exceptions: delivery receipts, and copies for a linked
+    /// device that has not blocked the sender.
     pub(super) fn rejects_unaccepted_sender(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -134,8 +144,8 @@ impl EnqueuePath {
     ) -> Result<bool, storage::Error> {
         match self {
             Self::Direct => Ok(enqueue.origin != MessageOrigin::Receipt),
-            // The original recipient accepted the message, so only an explicit block rejects the
-            // copy.
+            // The original recipient has accepted the message. Reject the copy only if the linked
+            // device has explicitly blocked the sender.
             Self::LinkedCopy => {
                 contacts::is_blocked(rows, &enqueue.mailbox, enqueue.sender_fingerprint)
             }
@@ -143,8 +153,8 @@ impl EnqueuePath {
     }
 }
 
-/// Builds the copy of a message for a linked device. The link's prefix is stored inline, even if
-/// the content is in a blob.
+/// Builds the copy of a message for a linked device. The link's `content_prefix` is always stored
+/// in the message's row, even if the rest of the content is stored separately in a blob.
 fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&enqueue.fingerprint.to_le_bytes());
@@ -156,8 +166,8 @@ fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let message = Enqueue {
         mailbox: link.mailbox,
         sender: enqueue.sender.clone(),
-        // The sender is unaware of the copy and may use the same id for the linked device, so add a
-        // suffix.
+        // Add a suffix to make the copy's message id unique. The sender does not know about the
+        // copy, and may use the same id in another message to the linked device.
         message_id: enqueue.message_id.with_suffix(layout::id_hash(fingerprint)),
         priority: enqueue.priority,
         ttl_ms: enqueue.ttl_ms,

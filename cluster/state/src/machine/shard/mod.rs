@@ -1,12 +1,12 @@
-//! The state machine of a shard, which applies commands to devices, API keys, mailboxes and
-//! entities.
+//! The state machine of a shard. It applies commands to devices, API keys, mailboxes and entities
+//! (replicated application objects).
 //!
-//! The Raft group's apply path owns a [`ShardStateMachine`]. All state is stored in rows.
-//! Frequently changed state (shard time, the deduplication table, mailboxes and the newest
-//! messages) is also cached in memory.
+//! The code that applies the shard's Raft log owns a [`ShardStateMachine`]. All state is stored in
+//! rows. State that changes often is also cached in memory: the shard's clock, the deduplication
+//! table, mailboxes and the newest messages.
 //!
-//! [`ShardStateMachine::flush`] writes the cached state before the rows are frozen for a checkpoint
-//! or snapshot. Until then, readers use [`ShardStateMachine::merged_rows`]. Replicas that apply the
+//! [`ShardStateMachine::flush`] writes the cached state to the rows before each checkpoint or
+//! snapshot. Until then, readers use [`ShardStateMachine::merged_rows`]. Replicas that apply the
 //! same batches and then flush hold identical rows.
 
 mod clock_jumps;
@@ -42,15 +42,16 @@ use crate::model::MailboxKey;
 /// keeps applying it under about 10 ms.
 const MAX_EXPIRE_BATCH: u32 = 4096;
 
-/// Number of due entity rows processed per entity command. This exceeds the rate at which commands
-/// add idempotency keys, so cleanup keeps up.
+/// Number of due timers or expired idempotency keys to process for each entity command. A command
+/// adds fewer idempotency keys than this, so expired keys do not accumulate.
 const DUE_ROWS_PER_COMMAND: usize = 2;
 
-/// Amount by which each restore from a backup raises the sequence number floor.
+/// Amount by which each restore from a backup raises the lower bound for new message sequence
+/// numbers.
 ///
 /// 2^32 is more messages than a mailbox receives between a backup and its restore (2 years at 57
-/// messages per second). Clients that store sequence numbers as doubles can still handle 2 million
-/// restores.
+/// messages per second). A client that stores sequence numbers as 64-bit floats can still represent
+/// them exactly after 2 million restores.
 const RESTORE_SEQ_STEP: u64 = 1 << 32;
 
 /// The outcomes and effects of applying a command batch.
@@ -58,7 +59,8 @@ const RESTORE_SEQ_STEP: u64 = 1 << 32;
 pub struct ApplyResult {
     /// The outcome of each command, in batch order.
     pub outcomes: Vec<Outcome>,
-    /// The effects to report to the leader's actors, in the order in which they occurred.
+    /// The state changes that the tasks on the shard's leader must be told about, in the order in
+    /// which they occurred.
     pub effects: Vec<Effect>,
 }
 
@@ -77,10 +79,13 @@ pub struct ShardStateMachine {
     dedup: DedupTable,
     mailboxes: MailboxCache,
     blobs: BlobTracker,
-    /// Fingerprints and send numbers of messages permanently rejected in the current batch. They no
-    /// longer block their successors.
+    /// The messages that were permanently rejected in the current batch, each identified by its
+    /// fingerprint and its number in the order of its connection. Later messages from the same
+    /// connection no longer need to wait for them.
     rejected_in_batch: Vec<(u128, u16)>,
-    /// Mailboxes with retained messages that grew during the current command, with their limits.
+    /// The mailboxes to check for eviction after the current command, each with its quota. These
+    /// mailboxes grew during the command, and hold retained messages (confirmed only by a WebSocket
+    /// Pong) that can be evicted.
     eviction_queue: Vec<(MailboxKey, MailboxQuota)>,
 }
 
@@ -121,23 +126,27 @@ impl ShardStateMachine {
         })
     }
 
-    /// Sets the Raft ids of the current voters. There are two sets during a membership change.
+    /// Sets the Raft ids of the shard's current voters. There are two sets of voters during a
+    /// membership change.
     ///
-    /// A blob is accepted only if a majority of each set stores it.
+    /// The shard accepts an uploaded blob (a large file or message) only if a majority of each set
+    /// stores the blob.
     pub fn set_voters(&mut self, voters: Vec<BTreeSet<u64>>) {
         self.blobs.voters = voters;
     }
 
-    /// Returns the blobs released since the last call.
+    /// Returns the blobs (large files or messages) that have lost their last reference since the
+    /// previous call.
     pub fn take_released_blobs(&mut self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut self.blobs.released)
     }
 
-    /// Raises the sequence number floor and starts a new outbox epoch. Call this when restoring a
-    /// shard, before applying any command.
+    /// Prepares a shard that is restored from a backup. Call this before applying any command.
     ///
-    /// Clients and other shards deduplicate by sequence number, so a restored cluster must not
-    /// reuse the original cluster's numbers.
+    /// Clients and other shards detect duplicates by sequence number, so a restored cluster must
+    /// not reuse the original cluster's numbers. This function therefore raises the lower bound for
+    /// the sequence numbers of mailboxes. It also starts a new generation (epoch) of sequence
+    /// numbers for messages to other shards.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
@@ -163,8 +172,8 @@ impl ShardStateMachine {
         Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default() })
     }
 
-    /// Applies a committed batch without collecting effects, for replicas whose actors are
-    /// inactive.
+    /// Applies a committed batch of commands without reporting the resulting state changes
+    /// (effects). Used on replicas, such as followers, that do not deliver messages.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt. The replica must not be used
@@ -188,8 +197,9 @@ impl ShardStateMachine {
         let mut ctx =
             ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
-        // Process due rows in proportion to the entity commands, so that cleanup keeps up. Do this
-        // once per batch, because each check reads a page from disk.
+        // Fire due timers and delete expired idempotency keys. The limit grows with the number of
+        // entity commands, so that expired keys do not accumulate. Do this only once per batch,
+        // because each check reads a page from disk.
         let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
         let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
@@ -210,8 +220,8 @@ impl ShardStateMachine {
         Ok((outcomes, effects))
     }
 
-    /// Writes all changed in-memory state and frees the caches. Call this before the rows are
-    /// frozen.
+    /// Writes all changed in-memory state to the rows and frees the caches. Call this before taking
+    /// a checkpoint or snapshot of the rows.
     ///
     /// # Errors
     /// Currently never fails. The `Result` allows future versions to read rows while flushing.
@@ -230,7 +240,8 @@ impl ShardStateMachine {
         MergedRows::new(rows, &self.mailboxes)
     }
 
-    /// Returns shard time, in milliseconds since the Unix epoch.
+    /// Returns the current time of the shard's replicated clock, in milliseconds since the Unix
+    /// epoch.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
@@ -252,7 +263,8 @@ impl ShardStateMachine {
             .removal_reason()
     }
 
-    /// Returns the usage of each heavy sender, keyed by the hash of its device id.
+    /// Returns the number and size of the pending messages of each sender whose usage is high
+    /// enough to report to other shards. Senders are identified by the hash of their device id.
     pub fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
         self.sender_usage.heavy_senders()
     }
@@ -322,8 +334,9 @@ impl ShardStateMachine {
                 self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
             }
             Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
-                // Check again, because the device may have registered since the leader checked, or
-                // a newly elected leader had stale state.
+                // The leader found the recipient to be unregistered, but check again. The device
+                // may have registered since then, or a newly elected leader may have read stale
+                // state.
                 let is_unregistered = rows::read_device(ctx.rows, &enqueue.mailbox)?.is_none();
                 let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let quota = match is_unregistered {
@@ -370,7 +383,8 @@ impl ShardStateMachine {
 
     pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {
         let quota = MailboxQuota::for_registered(&self.quotas, &self.config);
-        // Most shards have no quota overrides, so skip the lookup.
+        // Most shards have no per-mailbox quota overrides, so avoid the lookup when the map is
+        // empty.
         let quota_override = if self.quota_overrides.0.is_empty() {
             None
         } else {
@@ -402,13 +416,15 @@ impl ShardStateMachine {
         Ok(Outcome::Entities(applied.outcome))
     }
 
-    /// Stores messages that the shard itself generates, such as receipts and entity messages.
+    /// Stores messages that the cluster generates itself, such as delivery receipts and messages
+    /// from entities (replicated application objects).
     fn enqueue_internal<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         messages: &[Enqueue],
     ) -> Result<(), storage::Error> {
-        // Internal messages are never retried, so sender shares must not reject them.
+        // A message that the cluster generates is never sent again after a rejection. Therefore, do
+        // not apply the limits on each sender's share of the mailbox.
         for enqueue in messages {
             let quota = MailboxQuota {
                 shares: SenderShares::UNLIMITED,

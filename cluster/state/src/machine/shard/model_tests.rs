@@ -84,8 +84,8 @@ struct Model {
     now_ms: u64,
     messages: BTreeMap<MessageKey, ModelMessage>,
     order: Vec<MessageKey>,
-    /// The highest acknowledged sequence number per mailbox and priority. The recipient already
-    /// knows about gaps up to this number.
+    /// The highest acknowledged sequence number for each mailbox and priority. The recipient has
+    /// already been told about all skipped sequence numbers up to this one.
     acked_through: BTreeMap<(u8, Priority), u64>,
 }
 
@@ -123,8 +123,9 @@ impl Model {
             return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
         let has_suffix = !duplicates.is_empty();
-        // The model ignores the legacy limit on id collisions, because the test is not expected to
-        // reach it.
+        // The real shard limits the number of pending messages with the same id
+        // (`MAX_LEGACY_ID_COLLISIONS`). The model ignores that limit, because the test is not
+        // expected to reach it.
         if self.pending(to).len() >= MAX_MESSAGES as usize {
             return Outcome::MailboxFull;
         }
@@ -228,16 +229,16 @@ fn check_mailbox(shard: &TestShard, model: &Model, to: u8) {
     }
 }
 
-/// Checks that gaps contain only expired messages, and include every expired message after the last
-/// acknowledged one.
+/// Checks the ranges of skipped sequence numbers that the shard reports. They must contain only
+/// expired messages, and must include every expired message after the last acknowledged one.
 fn check_gaps(gaps: &[Gap], model: &Model, (to, priority): (u8, Priority)) {
     let acked_through = model.acked_through.get(&(to, priority)).copied().unwrap_or(0);
     let is_reported = |seq| gaps.iter().any(|gap| gap.from <= seq && seq <= gap.to);
     for seq in 1..=model.last_seq(to, priority) {
         let expired = model.messages[&(to, priority, seq)].removal == Some(RemovalReason::Expired);
         assert!(!is_reported(seq) || expired, "message {seq} is in a gap but did not expire");
-        // A message that expires after a later one was acknowledged is reported only until the next
-        // acknowledgement.
+        // An expired message must be reported as skipped, unless the recipient has acknowledged a
+        // later message. In that case, the next acknowledgement may delete the report.
         assert!(
             is_reported(seq) || !expired || seq <= acked_through,
             "message {seq} expired but is not in a gap"
@@ -261,7 +262,8 @@ proptest! {
             };
             let batch = CommandBatch::decode(&batch.encode()).unwrap();
             let applied = leader.machine.apply(&mut leader.rows, &batch).unwrap();
-            // The follower's rows are compared with the leader's at the end of the test.
+            // Apply the same batch to the follower. The end of the test checks that its rows equal
+            // the leader's rows.
             follower.machine.apply_without_effects(&mut follower.rows, &batch).unwrap();
             for (step, outcome) in steps.iter().zip(&applied.outcomes) {
                 let expected = match step {
@@ -357,7 +359,8 @@ fn arb_sender_command() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
-    /// Replicas must produce the same outcomes and rows regardless of when they flush.
+    /// Two replicas apply the same commands about senders, but flush their caches at different
+    /// times. They must produce the same outcomes and rows.
     #[test]
     fn sender_access_is_independent_of_flush_timing(
         steps in prop::collection::vec((arb_sender_command(), any::<bool>()), 1..60)

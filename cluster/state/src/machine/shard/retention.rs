@@ -1,9 +1,12 @@
-//! Retained messages: messages that only an early WebSocket Pong has confirmed.
+//! Retained messages, which the recipient has confirmed only with an early WebSocket Pong.
 //!
-//! WebSocket libraries send Pongs automatically, often before the application listens. Such a Pong
-//! therefore moves a message to a separate key range instead of deleting it. Subscriptions and
-//! quotas do not see that range, but REST reads and acknowledgements do. The message keeps its
-//! blob, its receipt and its entries in the id and expiry indexes.
+//! WebSocket libraries send Pongs automatically, often before the application is ready to receive
+//! messages. Such a Pong therefore moves a message to a separate range of storage keys instead of
+//! deleting it.
+//!
+//! A message in that range is not pushed again and does not count toward quotas. REST clients can
+//! still read and acknowledge it. The message keeps its blob, its receipt request, and its entries
+//! in the indexes of message ids and expiry times.
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -19,7 +22,8 @@ use crate::{
 };
 
 impl ShardStateMachine {
-    /// Applies `Command::Retain`. Messages that are not pending are ignored.
+    /// Applies `Command::Retain`, which stops pushing the given messages but keeps them readable
+    /// over REST. Messages that are not pending are ignored.
     pub(super) fn retain<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -37,14 +41,16 @@ impl ShardStateMachine {
         }
         let count = u32::try_from(retained.len()).unwrap_or(u32::MAX);
         if count > 0 {
-            // Subscriptions treat a retained message as acknowledged.
+            // Report the messages as acknowledged, so that they are not pushed to any connection
+            // again.
             let reason = RemovalReason::Acknowledged;
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
         }
         Ok(Outcome::Acknowledged { count })
     }
 
-    /// Moves one message to the retained range. Returns `false` if it is not pending.
+    /// Marks one message as retained, so that it is no longer pushed but stays readable over REST.
+    /// This moves its row to a separate key range. Returns `false` if the message is not pending.
     fn retain_one<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -82,7 +88,8 @@ impl ShardStateMachine {
         Ok(true)
     }
 
-    /// Deletes the rows of a retained message. Returns `None` if there is no such message.
+    /// Deletes the rows of a retained message, which only a WebSocket Pong has confirmed. Returns
+    /// `None` if there is no such message.
     pub(super) fn take_retained<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -113,10 +120,11 @@ impl ShardStateMachine {
         }))
     }
 
-    /// Evicts retained messages until each mailbox in the eviction queue is within its limits.
+    /// Deletes retained messages (confirmed only by a WebSocket Pong) from each mailbox in
+    /// `eviction_queue`, until the mailbox is within its quota.
     ///
-    /// An eviction can send a receipt, which can cause an eviction in another mailbox. The queue
-    /// keeps such a chain from becoming a recursion.
+    /// Deleting a message can send a delivery receipt, which can put another mailbox over its
+    /// quota. That mailbox is added to `eviction_queue`, which avoids recursion.
     pub(super) fn evict_retained<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -144,7 +152,8 @@ impl ShardStateMachine {
     }
 }
 
-/// Returns the oldest retained message of the lowest priority that has one.
+/// Chooses which retained message (confirmed only by a WebSocket Pong) to delete from a full
+/// mailbox. It chooses the lowest priority first, and then the oldest message.
 fn next_to_evict(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -157,7 +166,9 @@ fn next_to_evict(
                 .ok_or(rows::corruption("retained message key"));
         }
     }
-    Err(rows::corruption("mailbox counts retained messages but has no retained row"))
+    Err(rows::corruption(
+        "the mailbox's count of retained messages is above 0, but no such message is stored",
+    ))
 }
 
 #[cfg(test)]
@@ -214,7 +225,8 @@ mod tests {
         all.iter().map(|message| message.message_id.as_str().to_owned()).collect()
     }
 
-    /// Returns the sequence numbers that a new subscription gets, and the number of skipped ranges.
+    /// Returns the sequence numbers of the messages that would be pushed to a new connection, and
+    /// the number of ranges that would be reported as skipped.
     fn pushed(shard: &TestShard) -> (Vec<u64>, usize) {
         let read =
             queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 99, 1 << 20).unwrap();

@@ -160,8 +160,9 @@ fn colliding_id_from_other_sender_gets_suffix() {
     let all: Vec<_> = found.iter().map(|item| (item.priority, item.seq)).collect();
     acknowledge(&mut shard, 1, &all);
 
-    // The suffix is added even after the first message is gone, because the recipient remembers its
-    // id. A sender also cannot forge another sender's suffixed id.
+    // A reused message id must get a suffix even after the earlier messages with that id are
+    // deleted, because the recipient remembers the id. Also check that a sender cannot take the
+    // suffixed id that another sender will get.
     let victim_id = with_suffix(&same, "victim");
     for (sender, id) in [("thief", victim_id.as_str()), ("victim", "same")] {
         let copy =
@@ -216,7 +217,8 @@ fn find_by_id_cost_is_independent_of_backlog() {
     }
 }
 
-/// Builds a pipelined message with send number `number` that must follow `predecessor`.
+/// Builds a message that has the given `number` in the order of its connection. The shard accepts
+/// it only after the message `predecessor`.
 fn ordered_message(id: &str, number: u16, predecessor: Option<(&str, u16)>) -> Enqueue {
     let predecessor = predecessor.map(|(id, number)| (message(1, "a", id, id).fingerprint, number));
     Enqueue { order: SendOrder::new(number, predecessor), ..message(1, "a", id, id) }
@@ -231,7 +233,8 @@ fn message_is_rejected_until_predecessor_is_applied() {
     assert_eq!(enqueue(&mut shard, second.clone()), Outcome::OutOfOrder);
     assert_eq!(expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None))), (1, false));
     assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
-    // Out-of-order messages leave no state behind, so a reloaded replica behaves the same way.
+    // Rejecting a message as out of order stores nothing. A replica that is reloaded from its rows
+    // must therefore accept the remaining messages in the same way.
     shard.reload();
     assert_eq!(expect_enqueued(&enqueue(&mut shard, second)), (2, false));
     shard.reload();
@@ -241,7 +244,8 @@ fn message_is_rejected_until_predecessor_is_applied() {
 #[test]
 fn resent_message_takes_new_place_in_send_order() {
     let mut shard = TestShard::new(ShardConfig::default());
-    // This message was first accepted over an earlier connection.
+    // Store the message "old" as if an earlier connection had sent it. The new connection sends it
+    // again below, with a different number.
     expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
     let next = ordered_message("3", 13, Some(("old", 12)));
     assert_eq!(enqueue(&mut shard, next.clone()), Outcome::OutOfOrder);
@@ -262,8 +266,9 @@ fn rejected_message_unblocks_successors_only_within_batch() {
     let commands = [first, second.clone(), third].map(Command::Enqueue);
     let outcomes = shard.apply(0, commands.to_vec()).outcomes;
     assert_eq!(outcomes, [Outcome::MailboxFull, Outcome::MailboxFull, Outcome::MailboxFull]);
-    // Rejections are forgotten after their batch, because a replica that restarts between batches
-    // would not have them.
+    // In a later batch, the second message is out of order again. The shard forgets rejected
+    // messages after each batch, because a replica that restarts between batches would not know
+    // about them.
     assert_eq!(enqueue(&mut shard, second), Outcome::OutOfOrder);
 }
 
@@ -464,7 +469,7 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 2, 9, usize::MAX).unwrap();
     assert_eq!(queue.gaps, [Gap { from: 2, to: 3, reason }]);
-    // Acknowledging a later message prunes the gap.
+    // Acknowledging message 4 must delete the record that messages 2 and 3 were skipped.
     acknowledge(&mut shard, 1, &[(NORMAL, 4)]);
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
@@ -637,7 +642,8 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
     );
     assert_eq!(shard.apply_one(rotate(2, 1)), Outcome::KeyIdTaken);
     assert_eq!(shard.apply_one(use_key(1)), keys_revoked(&[]));
-    // Further rotations evict the oldest unused replacement key and keep the key being replaced.
+    // Rotating API key 1 twice more exceeds the limit on keys. The shard must revoke the oldest
+    // unused replacement (key 2) and keep key 1.
     shard.apply_one(rotate(1, 3));
     shard.apply_one(rotate(1, 4));
     assert_eq!(key_ids(&shard), [1, 3, 4]);
@@ -724,7 +730,8 @@ fn release_transfers_device_to_new_public_key() {
     };
     let release = Command::ReleaseDevice(release);
     assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1])]);
-    // A released id stays reserved even if the new owner registers weeks later.
+    // After an operator reassigns a device id, the id stays reserved for the new public key, even
+    // if the new owner registers only weeks later.
     shard.advance_to(9 * WEEK_MS);
     assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::DeviceTaken);
     assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::Registered);
@@ -780,8 +787,9 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
         (32, true),
         "a duplicate should be recognized in a full mailbox"
     );
-    // A plain `Enqueue` uses the full quota of a registered device, and the earlier messages are
-    // kept.
+    // The mailbox has reached the small quota for unregistered ids. A normal `Enqueue` command must
+    // still succeed, because it uses the larger quota for registered devices. The earlier messages
+    // stay in the mailbox.
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "more", "x"))), (33, false));
     let expire = Command::Expire { limit: 99 };
     let expired = shard.apply(DAY_MS + 1, vec![expire]);
@@ -789,7 +797,8 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
     let admitted =
         (100..200).take_while(|number| send(&mut shard, *number, 60_000) != Outcome::MailboxFull);
     assert_eq!(admitted.count(), 17, "17 messages of 60,000 bytes should fit in 1 MiB");
-    // The device registers, but the leader still proposes the command for unregistered ids.
+    // Register the device, but keep sending with `EnqueueUnregisteredLegacy`, as a leader with
+    // stale state would. The quota for registered devices must now apply.
     shard.apply_one(Command::Register(register(1, 7, 100)));
     for number in 200..240 {
         assert_ne!(send(&mut shard, number, 10), Outcome::MailboxFull);
@@ -821,7 +830,8 @@ fn key_id_of_another_device_is_not_overwritten() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(Command::Register(register(1, 7, 100)));
     let mut other = register(2, 7, 100);
-    // Use a different mailbox in the same slot.
+    // API key ids only collide within a slot (a partition of the key space). Give the second device
+    // a different mailbox in the same slot as the first.
     other.mailbox = mailbox(1);
     other.mailbox.0[15] = 0;
     assert_eq!(shard.apply_one(Command::Register(other)), Outcome::KeyIdTaken);

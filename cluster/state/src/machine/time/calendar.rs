@@ -1,8 +1,11 @@
-//! The mapping from shard time to dates.
+//! Converts shard time (a shard's replicated clock) to wall clock dates.
 //!
-//! Shard time measures retention, so it never follows a large jump of the wall clock (see
+//! Shard time decides when data expires, so it never follows a large jump of the wall clock (see
 //! [`crate::machine::ShardClock`]). The calendar records those jumps instead. It is replicated, and
-//! changes only through a [`ClockCommand`]. `docs/adr/0020-clock-jumps.md` explains the design.
+//! changes only through a [`ClockCommand`].
+//!
+//! The *confirmed date* is shard time plus the jumps that have been accepted as correct.
+//! `docs/adr/0020-clock-jumps.md` explains the design.
 
 use std::sync::Arc;
 
@@ -12,54 +15,69 @@ use serde::{Deserialize, Serialize};
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};
 use crate::model::Message;
 
-/// Maximum number of confirmed jumps and resets kept in the calendar. Each outage of more than 1
-/// hour adds one. Dropping the oldest only shifts the dates shown for older data.
+/// Maximum number of accepted jumps of the wall clock, forward or backward, that the calendar
+/// remembers. Each cluster outage of more than 1 hour adds one jump. Dropping the oldest jump only
+/// changes the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
-/// The leader's report of the nodes' wall clock. Requires `Feature::ClockJumps`.
+/// A command in which the leader reports the time of the nodes' wall clocks to the shard. Requires
+/// `Feature::ClockJumps`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCommand {
     /// The wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The action that adopts `wall_ms` as the shard's date. `None` only records the difference.
+    /// How to accept `wall_ms` as the shard's date: by confirming a forward jump, or by resetting
+    /// after a backward jump. With `None`, the shard only records how far `wall_ms` is from its
+    /// date.
     pub action: Option<ClockAction>,
 }
 
-/// A difference between the wall clock and the confirmed date.
+/// A jump of the wall clock that the shard has seen but has not yet accepted as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Jump {
-    /// The shard time at which the jump was first seen.
+    /// The time on the shard's replicated clock at which the wall clock was first seen to have
+    /// jumped.
     since_ms: u64,
-    /// The wall clock minus the confirmed date, in milliseconds.
+    /// The size of the jump in milliseconds: the wall clock minus the date that the shard currently
+    /// accepts as correct.
     skew_ms: i64,
-    /// The shard time since which the jump has had about the size `stable_skew_ms`.
+    /// The time on the shard's replicated clock since which the size of the jump has stayed close
+    /// to `stable_skew_ms`.
     stable_since_ms: u64,
     stable_skew_ms: i64,
 }
 
-/// The period of time that a confirmed clock jump skipped.
+/// The period that the wall clock skipped in a forward jump that was confirmed as correct. It
+/// determines which data has expired because of the jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SkippedTime {
-    /// Shard time of the jump. Only data written before this time is aged by the jump.
+    /// The time on the shard's replicated clock at which the wall clock jumped. The jump can expire
+    /// only data that was written before this time.
     pub(crate) written_before_ms: u64,
-    /// Data written before the jump has expired if its deadline is at or before this shard time.
+    /// The end of the period that the wall clock skipped, as a time on the shard's replicated
+    /// clock. Data from before the jump has expired if its deadline is at or before this time.
     pub(crate) expired_until_ms: u64,
 }
 
-/// The mapping from one shard's time to dates. The default maps every time to itself.
+/// Converts times on a shard's replicated clock to wall clock dates. The two differ only after the
+/// wall clock has jumped, so the default calendar leaves every time unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
-    /// Ascending pairs of a shard time and the offset (date minus shard time) that applies from
-    /// that time on.
+    /// The history of offsets between the shard's replicated clock and the date, oldest first. Each
+    /// pair holds the time on the shard's clock from which an offset applies, and that offset (the
+    /// date minus the shard's clock).
     periods: Vec<(u64, i64)>,
-    /// The current clock jump, if it has been neither confirmed nor reverted.
+    /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
+    /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// Size of the last reset in milliseconds. Cleared when a forward jump reverts that reset.
+    /// Number of milliseconds by which the shard's date was last moved backward. It returns to 0
+    /// when a confirmed forward jump of the wall clock undoes that move.
     last_reset_ms: u64,
 }
 
 impl Calendar {
-    /// Returns the current offsets between shard time and the wall clock.
+    /// Returns how far the wall clock is ahead of the shard's replicated clock, in two parts: the
+    /// jumps that the shard has accepted, and the jump that is waiting for confirmation.
     pub fn offsets(&self) -> ClockOffsets {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
@@ -67,7 +85,8 @@ impl Calendar {
         }
     }
 
-    /// Returns the date to show for something that happened at shard time `time_ms`.
+    /// Converts `time_ms`, a time on the shard's replicated clock, to the wall clock date to show
+    /// for it.
     pub fn to_date_ms(&self, time_ms: u64) -> u64 {
         let period = self.periods.iter().rev().find(|(from_ms, _)| *from_ms <= time_ms);
         let jump = self.jump.filter(|jump| jump.since_ms <= time_ms);
@@ -86,20 +105,22 @@ impl Calendar {
         }
     }
 
-    /// Returns the shard time that corresponds to a recent reading of the wall clock.
+    /// Converts a recent reading of the wall clock to a time on the shard's replicated clock.
     pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
         let ClockOffsets { confirmed_ms, jump_ms } = self.offsets();
         wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
     }
 
-    /// Returns how far the wall clock is ahead of the confirmed date at shard time `time_ms`.
+    /// Returns by how many milliseconds `wall_ms` is ahead of the date that the shard accepts as
+    /// correct. `time_ms` is the time on the shard's replicated clock at the same moment.
     pub fn skew_ms(&self, time_ms: u64, wall_ms: u64) -> i64 {
         let date_ms = time_ms.saturating_add_signed(self.offsets().confirmed_ms);
         let to_signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
         to_signed(wall_ms) - to_signed(date_ms)
     }
 
-    /// Returns `true` if the calendar already reflects this reading of the wall clock.
+    /// Returns `true` if the wall clock reading `wall_ms` is close to what the calendar expects at
+    /// shard time `time_ms`. In that case, there is no new clock jump to record.
     pub fn has_recorded(&self, time_ms: u64, wall_ms: u64) -> bool {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         match self.jump {
@@ -111,15 +132,16 @@ impl Calendar {
         }
     }
 
-    /// Returns `true` if a forward jump has kept about the same size for `duration_ms` of shard
-    /// time.
+    /// Returns `true` if the wall clock has jumped forward, and the size of the jump has stayed
+    /// about the same for `duration_ms` on the shard's replicated clock.
     pub fn is_jump_stable(&self, time_ms: u64, duration_ms: u64) -> bool {
         self.jump.is_some_and(|jump| {
             jump.skew_ms > 0 && time_ms.saturating_sub(jump.stable_since_ms) >= duration_ms
         })
     }
 
-    /// Records the difference between the wall clock and the confirmed date.
+    /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
+    /// large difference as a clock jump, and clears the recorded jump if the difference is small.
     pub(crate) fn observe(&mut self, time_ms: u64, wall_ms: u64) {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         let new_jump =
@@ -129,19 +151,21 @@ impl Calendar {
             Some(jump) if skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS => {
                 Some(Jump { skew_ms, ..jump })
             }
-            // The clocks jumped again, so restart the period for which the jump must be stable.
+            // The wall clocks have jumped again in the same direction. Start again to measure how
+            // long the size of the jump stays the same.
             Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
             None => Some(new_jump),
         };
     }
 
-    /// Confirms the current forward jump and returns the time that it skipped. Returns `None` if
-    /// there is no forward jump.
+    /// Accepts the recorded forward jump of the wall clock as correct, and returns the period that
+    /// the jump skipped. Returns `None` if no forward jump is recorded.
     pub(crate) fn confirm(&mut self, time_ms: u64) -> Option<SkippedTime> {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         let mut skipped_ms = jump.skew_ms.unsigned_abs();
-        // If the date was reset to a wrong clock, correcting that clock does not age any data.
+        // This jump may only undo an earlier move of the date back to a wrong wall clock. That part
+        // of the jump must not expire any data, so subtract it.
         if skipped_ms + LARGE_JUMP_THRESHOLD_MS >= self.last_reset_ms {
             skipped_ms = skipped_ms.saturating_sub(std::mem::take(&mut self.last_reset_ms));
         }
@@ -149,10 +173,11 @@ impl Calendar {
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
 
-    /// Adopts the current backward jump. Returns `false` if there is no backward jump.
+    /// Accepts the recorded backward jump of the wall clock as correct, and moves the shard's date
+    /// back. Returns `false` if no backward jump is recorded.
     ///
-    /// Data that is dated after `wall_ms` moves back by the size of the jump. Older data keeps its
-    /// date, because it may predate the clock error.
+    /// Dates that are later than `wall_ms` move back by the size of the jump. Earlier dates stay
+    /// the same, because they may come from before the wall clock went wrong.
     pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());

@@ -1,37 +1,46 @@
-//! Computes the shard time that a leader proposes.
+//! Computes the values that a leader proposes for shard time, the replicated clock of a shard.
 //!
 //! The leader owns a [`ShardClock`] for its term. Shard time advances with the leader's monotonic
-//! clock and slews toward the wall clock while they are less than 1 minute apart. It follows a
-//! forward step of up to 1 hour if a majority of the nodes agrees.
+//! clock. While shard time is within 1 minute of the wall clock, it runs slightly faster or slower
+//! to approach the wall clock. If the wall clock is up to 1 hour ahead and a majority of the nodes
+//! agrees, shard time jumps forward to it.
 //!
-//! It never follows a larger jump, because nodes that share a time server can all be wrong at once.
-//! The [`crate::machine::Calendar`] records such jumps.
+//! Shard time never follows a larger jump, because nodes that share a time server can all be wrong
+//! at once. The [`crate::machine::Calendar`] records such jumps.
 
-/// Clock difference below which shard time follows the leader's wall clock without agreement from
-/// other nodes. 1 minute separates drift (seconds per day) from clock errors (hours or years).
+/// If the shard's replicated clock is closer than this to the leader's wall clock, it follows that
+/// wall clock without needing agreement from other nodes.
+///
+/// 1 minute is more than normal drift (seconds per day) and less than the error of a wrongly set
+/// clock (hours or years).
 pub const JUMP_THRESHOLD_MS: u64 = 60_000;
 
-/// Shard time does not follow a jump of the wall clock that is larger than this. One hour covers
-/// restarts and ordinary corrections, and is short compared with the default retention of 30 days.
+/// The largest jump of the wall clock that the shard's replicated clock follows. One hour covers
+/// restarts and ordinary clock corrections. It is also short compared with the 30 days for which
+/// messages are stored by default.
 pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
 
-/// Divisor of the maximum slew rate. Shard time runs up to 1/8 faster or slower to approach the
-/// wall clock. Within a term, differences below [`JUMP_THRESHOLD_MS`] therefore cause no steps.
+/// Limits how quickly the shard's replicated clock approaches the wall clock: it runs at most 1/8
+/// faster or slower than real time. Within a Raft term, differences below [`JUMP_THRESHOLD_MS`] are
+/// corrected only in this gradual way.
 const SLEW_DIVISOR: u64 = 8;
 
-/// The leader's source of shard time for one Raft term.
+/// Computes the timestamps that a leader proposes for its shard's replicated clock during one Raft
+/// term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardClock {
     time_ms: u64,
     monotonic_ms: u64,
-    /// Whether no time has been proposed yet in this term.
+    /// `true` until the leader has proposed its first timestamp in this Raft term.
     is_new_term: bool,
-    /// The sum of recent forward steps, in milliseconds. Limiting it stops shard time from
-    /// following a clock that runs away in small steps.
+    /// The total size of the recent forward jumps of the shard's clock, in milliseconds. This total
+    /// is limited, so that the shard does not follow a faulty wall clock that moves far ahead in
+    /// many small jumps.
     stepped_ms: u64,
 }
 
-/// The local and peer clock readings available to a leader.
+/// The readings of the leader's own clocks and of its peers' wall clocks, from which the leader
+/// computes the shard's time.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReadings<'a> {
     /// The leader's monotonic clock, in milliseconds since an arbitrary fixed point.
@@ -42,7 +51,8 @@ pub struct ClockReadings<'a> {
     pub peers_wall_ms: &'a [u64],
     /// Number of nodes in the cluster, including this node.
     pub node_count: usize,
-    /// The shard's confirmed date minus its shard time, in milliseconds.
+    /// Number of milliseconds to add to the shard's replicated clock to get the date. It is the sum
+    /// of the wall clock jumps that the shard has accepted as correct.
     pub offset_ms: i64,
 }
 
@@ -60,33 +70,37 @@ impl ClockReadings<'_> {
             .or_else(|| Some(median_wall_ms(self)).filter(has_majority))
     }
 
-    /// Returns the wall clock time on which a majority of the reachable nodes agrees.
+    /// Returns the wall clock time on which a majority of the reachable nodes agrees, or `None` if
+    /// there is no such majority. Unlike `agreed_wall_ms`, it ignores nodes that have not reported
+    /// their time.
     pub fn observed_wall_ms(&self) -> Option<u64> {
         Self { node_count: self.peers_wall_ms.len() + 1, ..*self }.agreed_wall_ms()
     }
 }
 
 impl ShardClock {
-    /// Creates the clock at the start of a term, from the last applied shard time.
+    /// Creates the leader's clock at the start of a Raft term. `time_ms` is the last applied time
+    /// of the shard's replicated clock.
     ///
-    /// A new shard has time 0 and starts at the median of the known wall clocks. This is safe
-    /// because it has no data that could expire. Starting at the Unix epoch would make all messages
-    /// expire at the first jump.
+    /// For a new shard, `time_ms` is 0, and the clock starts at the median of the nodes' wall
+    /// clocks. This is safe because the shard has no data that could expire. If the clock started
+    /// at the Unix epoch instead, all messages would expire when it first jumped to the real time.
     pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
         Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
     }
 
-    /// Returns the shard time that was last proposed.
+    /// Returns the timestamp that the leader last proposed for the shard's replicated clock.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// Moves the time forward to `time_ms`, unless it is already later.
+    /// Moves this clock forward to `time_ms`. Does nothing if the clock already shows a later time.
     pub fn advance_to(&mut self, time_ms: u64) {
         self.time_ms = self.time_ms.max(time_ms);
     }
 
-    /// Returns the shard time to propose now. The value never decreases.
+    /// Returns the timestamp that the leader should propose now for the shard's replicated clock.
+    /// The value never decreases.
     pub fn propose(&mut self, readings: ClockReadings<'_>) -> u64 {
         let elapsed_ms = readings.monotonic_ms.saturating_sub(self.monotonic_ms);
         self.monotonic_ms = self.monotonic_ms.max(readings.monotonic_ms);
@@ -102,8 +116,9 @@ impl ShardClock {
         let (ahead_ms, behind_ms) =
             (target_ms.saturating_sub(projected_ms), projected_ms.saturating_sub(target_ms));
         let distance_ms = ahead_ms.max(behind_ms);
-        // A new leader also steps by less than 1 minute, because it cannot determine how long the
-        // shard was idle.
+        // Normally, the clock jumps forward only if it is at least 1 minute behind the wall clock.
+        // At the start of a term, it also jumps over a smaller difference, because a new leader
+        // cannot know how long the shard was idle.
         let should_step =
             is_agreed && (ahead_ms >= JUMP_THRESHOLD_MS || is_new_term && ahead_ms > 0);
         self.time_ms = if distance_ms > LARGE_JUMP_THRESHOLD_MS
@@ -123,7 +138,8 @@ impl ShardClock {
     }
 }
 
-/// Returns the lower median of the known wall clocks.
+/// Returns the median of the leader's and its peers' wall clocks. For an even number of clocks,
+/// returns the lower of the two middle values.
 fn median_wall_ms(readings: &ClockReadings<'_>) -> u64 {
     let mut clocks = readings.peers_wall_ms.to_vec();
     clocks.push(readings.wall_ms);
@@ -153,13 +169,15 @@ mod tests {
     #[test]
     fn slews_toward_wall_clock() {
         let mut clock = ShardClock::new(BASE_MS, 0);
-        // The wall clock is 100 ms ahead. Shard time catches up by 1/8 of the elapsed time.
+        // The wall clock is 100 ms ahead of the shard's clock. After 80 ms, the shard's clock must
+        // have gained 1/8 of that elapsed time, which is 10 ms.
         assert_eq!(clock.propose(readings(80, BASE_MS + 180, &[])), BASE_MS + 90);
         for step in 2..=10 {
             clock.propose(readings(80 * step, BASE_MS + 80 * step + 100, &[]));
         }
         assert_eq!(clock.time_ms(), BASE_MS + 900);
-        // When the wall clock is set back by 10 s, shard time runs slower.
+        // Set the wall clock back by 10 s. The shard's clock must run slower instead of moving
+        // backward.
         assert_eq!(clock.propose(readings(1_600, BASE_MS - 8_400, &[])), BASE_MS + 900 + 700);
     }
 
@@ -167,7 +185,8 @@ mod tests {
     fn new_leader_steps_to_agreed_wall_clock_once() {
         let (mut clock, now) = (ShardClock::new(BASE_MS, 0), BASE_MS + 45_000);
         assert_eq!(clock.propose(readings(1, now, &[now - 20, now + 30])), now);
-        // After the first proposal, small differences are corrected by slewing only.
+        // After the first proposal of a term, the shard's clock no longer jumps over a small
+        // difference to the wall clock. It only runs slightly faster.
         assert_eq!(clock.propose(readings(9, now + 4_008, &[now, now])), now + 9);
         let mut isolated = ShardClock::new(BASE_MS, 0);
         assert_eq!(isolated.propose(readings(8, now, &[])), BASE_MS + 9);

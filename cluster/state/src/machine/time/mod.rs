@@ -1,4 +1,5 @@
-//! Shard time: the leader's clock that proposes it, and the calendar that maps it to dates.
+//! Shard time, the replicated clock that decides when a shard's data expires. The module `clock`
+//! computes the time that the leader proposes, and `calendar` converts shard time to dates.
 
 pub(crate) mod calendar;
 pub(crate) mod clock;
