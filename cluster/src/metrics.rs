@@ -11,7 +11,8 @@ pub(crate) const ENTRY_COMMANDS: &str = "heliograph_cluster_entry_commands";
 pub(crate) const SHARDS_LED: &str = "heliograph_cluster_shards_led";
 pub(crate) const SHARDS_WITHOUT_LEADER: &str = "heliograph_cluster_shards_without_leader";
 pub(crate) const READY: &str = "heliograph_cluster_ready";
-/// Active alarms on this node, by kind.
+/// Name of the gauge for this node's active alarms, labeled by kind. An alarm is a condition that
+/// puts data or availability at risk.
 pub(crate) const ALARMS: &str = "heliograph_cluster_alarms";
 /// Elections that this node started because a leader was dead or missing.
 pub(crate) const ELECTIONS_TOTAL: &str = "heliograph_cluster_elections_total";
@@ -19,7 +20,7 @@ pub(crate) const ELECTIONS_TOTAL: &str = "heliograph_cluster_elections_total";
 pub(crate) const SUSPICIONS_TOTAL: &str = "heliograph_cluster_suspicions_total";
 /// Applied log entries, summed over all groups on this node.
 pub(crate) const APPLIED_ENTRIES: &str = "heliograph_cluster_applied_entries";
-/// Set to 1 after this node's disk has failed.
+/// Name of the gauge that is 1 after this node's disk has failed and its replicas have stopped.
 pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
 /// Free bytes on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
@@ -31,7 +32,7 @@ pub(crate) const SCRUB_BYTES_TOTAL: &str = "heliograph_cluster_scrub_bytes_total
 pub(crate) const SCRUB_CORRUPTIONS_TOTAL: &str = "heliograph_cluster_scrub_corruptions_total";
 /// Seconds since the last scrub pass finished, or since startup.
 pub(crate) const SCRUB_PASS_AGE_SECONDS: &str = "heliograph_cluster_scrub_pass_age_seconds";
-/// Local replicas that were found to be corrupt.
+/// Name of the counter of replicas on this node whose stored data was found to be corrupt.
 pub(crate) const CORRUPT_REPLICAS_TOTAL: &str = "heliograph_cluster_corrupt_replicas_total";
 /// Rollbacks of this node's disk that peers have reported.
 pub(crate) const DISK_ROLLBACKS_TOTAL: &str = "heliograph_cluster_disk_rollbacks_total";
@@ -47,20 +48,22 @@ pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
 /// Nodes whose replicas are being replaced after a long outage. Only the metadata leader reports a
 /// value other than 0.
 pub(crate) const NODES_LOST: &str = "heliograph_cluster_lost_nodes";
-/// Placement changes made by this node, by reason.
+/// Name of the counter of changes that this node has made to the assignment of replicas to nodes,
+/// labeled by reason.
 pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_placement_changes_total";
 /// Blobs that are missing from this node's replicas.
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
 pub(crate) const BLOBS_FETCHED_TOTAL: &str = "heliograph_cluster_fetched_blobs_total";
-/// Reads that found every copy of a blob lost.
+/// Name of the counter of blob reads that failed because no replica has a copy of the blob.
 pub(crate) const LOST_BLOB_READS_TOTAL: &str = "heliograph_cluster_lost_blob_reads_total";
 
 // Message delivery metrics.
 
 /// Mailbox actors running on this node.
 pub(crate) const MAILBOX_ACTORS: &str = "heliograph_cluster_mailbox_actors";
-/// Subscribed or recently used mailboxes led by this node, including passivated ones.
+/// Name of the gauge for the subscribed or recently used mailboxes in shards that this node leads.
+/// It includes idle mailboxes whose actor has been stopped.
 pub(crate) const MAILBOXES: &str = "heliograph_cluster_mailboxes";
 /// Client connections on this node that are subscribed to a mailbox.
 pub(crate) const SESSIONS: &str = "heliograph_cluster_sessions";
@@ -68,7 +71,8 @@ pub(crate) const SESSIONS: &str = "heliograph_cluster_sessions";
 pub(crate) const PUSHED_TOTAL: &str = "heliograph_cluster_pushed_messages_total";
 /// Mailbox subscription requests, including resubscriptions.
 pub(crate) const SUBSCRIPTIONS_TOTAL: &str = "heliograph_cluster_subscriptions_total";
-/// Deliveries that were lost between a shard leader and this node.
+/// Name of the counter of times that this node noticed that messages from a shard leader did not
+/// arrive.
 pub(crate) const DELIVERY_GAPS_TOTAL: &str = "heliograph_cluster_lost_deliveries_total";
 /// Client connections closed because their send queue was full.
 pub(crate) const SLOW_READERS_TOTAL: &str = "heliograph_cluster_slow_readers_total";
@@ -80,17 +84,21 @@ pub(crate) const REQUESTS_IN_FLIGHT: &str = "heliograph_cluster_requests_in_flig
 pub(crate) const REQUESTS_SHED_TOTAL: &str = "heliograph_cluster_shed_requests_total";
 /// Requests retried on another node, or on the same node after a backoff.
 pub(crate) const REQUESTS_REROUTED_TOTAL: &str = "heliograph_cluster_rerouted_requests_total";
-/// Ephemeral frames forwarded to the node that holds the recipient's connection.
+/// Name of the counter of ephemeral frames (client data that is never stored) that were forwarded
+/// to the node to which the recipient is connected.
 pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str =
     "heliograph_cluster_ephemeral_frames_forwarded_total";
-/// Ephemeral frames dropped because a queue was full.
+/// Name of the counter of ephemeral frames (client data that is never stored) that were dropped
+/// because a queue was full.
 pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str =
     "heliograph_cluster_ephemeral_frames_dropped_total";
-/// API key lookups served from a cached lease.
+/// Name of the counter of API key lookups that this node served from its cache.
 pub(crate) const KEY_HITS_TOTAL: &str = "heliograph_cluster_key_lease_hits_total";
-/// API key lookups that required a request to the shard.
+/// Name of the counter of API key lookups that missed this node's cache and needed a request to the
+/// shard that stores the key.
 pub(crate) const KEY_MISSES_TOTAL: &str = "heliograph_cluster_key_lease_misses_total";
-/// Resume tickets issued to clients while this node was draining.
+/// Name of the counter of resume tickets that this node issued while it was draining. A client
+/// presents the ticket when it reconnects to another node.
 pub(crate) const TICKETS_ISSUED_TOTAL: &str = "heliograph_cluster_tickets_issued_total";
 /// Resume tickets presented to this node, by outcome.
 pub(crate) const TICKETS_TOTAL: &str = "heliograph_cluster_tickets_total";
@@ -105,11 +113,13 @@ pub(crate) const ENTITY_OUTBOX: &str = "heliograph_cluster_entity_outbox_message
 pub(crate) const ENTITY_IDEMPOTENCY_KEYS: &str = "heliograph_cluster_entity_idempotency_keys";
 /// Active entity watches on this node.
 pub(crate) const ENTITY_WATCHES: &str = "heliograph_cluster_entity_watches";
-/// Issues that need an operator, by reason.
+/// Name of the gauge for problems that an operator must resolve, such as dead-lettered messages. It
+/// is labeled by reason.
 pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_pending_issues";
 
-// These handles are resolved on first use, against the recorder installed at that time. A lookup
-// for every message would be a large part of the cost of counting it.
+// The metric handles below are cached, because looking up a metric by name for every message would
+// be a large part of the cost of counting. Each handle is created on first use, from the metrics
+// recorder that is installed at that time.
 
 /// Cached handle for [`ENTRY_COMMANDS`].
 pub(crate) static ENTRY_COMMANDS_HISTOGRAM: LazyLock<Histogram> =
@@ -144,7 +154,11 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (PUSHED_TOTAL, "Messages pushed to client connections on this node"),
     (SUBSCRIPTIONS_TOTAL, "Mailbox subscription requests, including resubscriptions"),
-    (DELIVERY_GAPS_TOTAL, "Deliveries that were lost between a shard leader and this node"),
+    (
+        DELIVERY_GAPS_TOTAL,
+        "Times that this node noticed that messages sent by a shard leader for one of its \
+         clients did not arrive",
+    ),
     (
         SESSION_PANICS_TOTAL,
         "Client connections closed because of a panic, which always indicates a bug",
@@ -157,22 +171,38 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (
         EPHEMERAL_FORWARDED_TOTAL,
-        "Ephemeral frames forwarded to the node that holds the recipient's connection",
+        "Ephemeral frames (client data that is never stored) forwarded to the node to which the \
+         recipient is connected",
     ),
-    (EPHEMERAL_DROPPED_TOTAL, "Ephemeral frames dropped because a queue was full"),
-    (KEY_HITS_TOTAL, "API key lookups served from a cached lease"),
-    (KEY_MISSES_TOTAL, "API key lookups that required a request to the shard"),
+    (
+        EPHEMERAL_DROPPED_TOTAL,
+        "Ephemeral frames (client data that is never stored) dropped because a queue was full",
+    ),
+    (KEY_HITS_TOTAL, "API key lookups served from this node's cache"),
+    (
+        KEY_MISSES_TOTAL,
+        "API key lookups that missed this node's cache and needed a request to the shard that \
+         stores the key",
+    ),
     (TICKETS_ISSUED_TOTAL, "Resume tickets issued to clients while this node was draining"),
-    (TICKETS_TOTAL, "Resume tickets presented to this node, by outcome (taken or refused)"),
+    (
+        TICKETS_TOTAL,
+        "Resume tickets that clients presented when they reconnected from a draining node, by \
+         outcome (accepted or rejected)",
+    ),
     (
         ENTITY_CHANGES_TOTAL,
-        "Entity transactions requested by this node, by outcome: done, known (duplicate), stale \
-         (retried after a conflict), refused, overloaded, unavailable",
+        "Transactions on entities (such as accounts and uploads) requested by this node, by \
+         outcome: applied, duplicate, conflict, rejected, overloaded, unavailable",
     ),
 ];
 /// Names and descriptions of all gauges.
 pub const GAUGES: &[(&str, &str)] = &[
-    (ALARMS, "Active alarms on this node, by kind; `heliograph cluster status` lists them"),
+    (
+        ALARMS,
+        "Active alarms on this node, by kind. An alarm means that data or availability is at \
+         risk. `heliograph cluster status` lists them",
+    ),
     (SHARDS_LED, "Shards led by this node"),
     (SHARDS_WITHOUT_LEADER, "Shards in the cluster whose leader is unknown to this node"),
     (READY, "1 while this node is ready for clients, as reported by /readyz"),
@@ -210,8 +240,8 @@ pub const GAUGES: &[(&str, &str)] = &[
     (MAILBOX_ACTORS, "Mailbox actors running on this node"),
     (
         MAILBOXES,
-        "Subscribed or recently used mailboxes led by this node, including passivated ones (at \
-         most 200,000)",
+        "Subscribed or recently used mailboxes in shards led by this node, including idle ones \
+         whose actor has stopped (at most 200,000)",
     ),
     (SESSIONS, "Client connections on this node that are subscribed to a mailbox"),
     (REQUESTS_IN_FLIGHT, "Requests in flight from this node to shard leaders"),

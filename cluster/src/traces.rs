@@ -60,7 +60,7 @@ impl ActiveSpan {
         self
     }
 
-    /// Ends the span and records it under `stage`.
+    /// Ends the trace span and records it as the given `stage` of the message's path.
     pub(crate) fn end(self, stage: TraceStage) {
         let duration = self.started_at.elapsed();
         self.record(stage, duration, Duration::ZERO);

@@ -109,7 +109,7 @@ impl<T> Sender<T> {
         modified
     }
 
-    /// Modifies the value and notifies the receivers.
+    /// Modifies the watched value in place and notifies all receivers of the channel.
     pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         self.send_if_modified(|value| {
             modify(value);
@@ -159,8 +159,8 @@ impl<T> Receiver<T> {
 
     /// Waits for an unseen change and marks it as seen. This method is cancel safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
-        // Use the cooperative budget like Tokio does, so that a task yields even if the value
-        // changes constantly.
+        // Use up some of the task's Tokio scheduling budget, as Tokio's own watch channel does. The
+        // task then yields to other tasks even if the watched value changes constantly.
         coop::consume_budget().await;
         loop {
             // Register for notification before checking the version, so that no change is missed in

@@ -1,14 +1,16 @@
-//! Takes a consistent set of group snapshots for a backup, and serves the snapshots in chunks.
+//! Takes a consistent set of Raft group snapshots for a backup, and serves the snapshots in chunks.
 //!
-//! The snapshots must form a consistent cut: no shard may contain an entity message that the
-//! sending shard has no record of. The cut takes three steps:
+//! Entities (named sets of rows, such as accounts) send messages to entities in other shards. The
+//! snapshots are consistent if the sending shard has a record of every such message that a
+//! receiving shard contains. Such a set of snapshots is called a *cut*. Taking it needs three
+//! steps:
 //!
-//! 1. Every shard leader pauses its outbox of messages to other shards.
-//! 2. Every leader freezes its group's state.
-//! 3. Every shard leader resumes its outbox and reports whether it stayed paused throughout.
+//! 1. Every shard leader pauses its outbox, the queue of messages to other shards.
+//! 2. Every leader freezes its group's state, which fixes the contents of the snapshot.
+//! 3. Every shard leader resumes its outbox and reports whether it stayed paused the whole time.
 //!
-//! If a leader changed or a busy disk outlasted the pause, the cut is retried. The frozen state is
-//! written to disk afterwards, while messages flow again.
+//! The steps are repeated if a leader changed, or if a slow disk made the pause expire. The
+//! snapshots are written to disk afterward, while the shards send messages again.
 
 use std::time::Duration;
 
@@ -29,12 +31,12 @@ use crate::{
     shard::backup_barrier::BARRIER_TTL,
 };
 
-/// Maximum number of attempts to take a consistent cut across all shards.
+/// Maximum number of attempts to take snapshots of all shards that are consistent with each other.
 const MAX_CUT_ATTEMPTS: usize = 5;
 /// Maximum time to wait for a group to have a leader. Allows for a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Makes the leaders of all groups start snapshots that form a consistent cut.
+/// Makes the leaders of all Raft groups start backup snapshots that are consistent with each other.
 pub(super) async fn start_backup(
     client: &AdminClient,
     deadline: Instant,
@@ -61,7 +63,8 @@ pub(super) async fn start_backup(
             }
             Err(error) => Err(error.clone()),
         };
-        // Resume the outboxes even after an error, so that messages wait no longer than necessary.
+        // Resume the messages between shards even after an error, so that they are delayed no
+        // longer than necessary.
         let resumed = call_leaders(
             client,
             &shards,
@@ -80,13 +83,18 @@ pub(super) async fn start_backup(
             });
             return cuts.collect();
         }
-        tracing::info!("backup cut was interrupted by a leader change or timeout, retrying");
+        tracing::info!(
+            "a leader change or a timeout interrupted the start of the backup snapshots, \
+             retrying"
+        );
     }
     Err(AdminError::NoConsistentCut)
 }
 
-/// Waits until no leader is writing its group's files. A running snapshot can take minutes, and
-/// outboxes must not be paused for that long.
+/// Waits until no group leader is writing a checkpoint or a snapshot.
+///
+/// A backup calls this before it pauses the messages between shards. Writing a snapshot can take
+/// minutes, and the pause must not last that long.
 async fn wait_until_idle(
     client: &AdminClient,
     groups: &[GroupId],
@@ -167,10 +175,11 @@ pub(super) async fn read_blob_chunk(
     match blobs.read_chunk((GroupId(group), BlobId(id), chunk), deadline, Some).await {
         Ok(chunk) => Ok(chunk),
         Err(BlobReadError::NotFound) => Ok(Bytes::new()),
-        // Fail the backup, because a restore would treat the missing blob's message as
-        // acknowledged.
+        // No replica has the blob, so fail the backup. If the backup left the blob out, a restore
+        // would treat the blob's message as acknowledged.
         Err(BlobReadError::Lost) => Err(AdminError::BlobLost(group)),
-        // The loss was accepted after this backup's snapshot was taken. The next backup succeeds.
+        // An operator accepted the loss of the blob after this backup's snapshot was taken. This
+        // backup fails, but the next backup succeeds.
         Err(BlobReadError::WrittenOff) => Err(AdminError::Conflict),
         Err(BlobReadError::Unavailable) => Err(AdminError::BlobUnavailable(group)),
     }

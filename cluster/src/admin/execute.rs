@@ -26,7 +26,8 @@ const MAX_ADDRESS_BYTES: usize = 253 + 6;
 /// Maximum length of a zone name, which is a short label chosen by the operator.
 const MAX_ZONE_BYTES: usize = 64;
 
-/// Values that must be fetched from other nodes before a metadata command can be built.
+/// Values that this node must fetch from other nodes before it can turn an operator's command into
+/// a command for the metadata group.
 #[derive(Clone, Copy, Debug, Default)]
 struct CommandInputs {
     /// The node's current boot id. Used for a drain that lasts until the node restarts.
@@ -64,7 +65,8 @@ pub(super) async fn execute_command(
         topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
     };
     match command {
-        // A leaving node already leads no groups. Draining it during an upgrade must not cancel its
+        // A node that is being removed from the cluster already leads no groups, so there is
+        // nothing to drain. A drain request, for example during an upgrade, must not cancel the
         // removal.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
         AdminCommand::Drain { node, until: DrainUntil::Restart } => {
@@ -142,8 +144,8 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::BadState => AdminError::NotJoined,
-        // Settings were validated before the proposal, so only the limit on quota overrides can
-        // fail here.
+        // The settings were validated before the command was proposed. The only remaining cause of
+        // `BadSetting` is that there are too many quota overrides.
         O::BadSetting => AdminError::TooManyQuotas,
         _ => AdminError::Conflict,
     }

@@ -23,11 +23,12 @@ use crate::{
     shard::{handle::ShardHandle, time::WallClocks},
 };
 
-/// Maximum number of blobs that one request writes off per shard. Confirming each loss with every
-/// replica takes a few milliseconds, and the request must finish within its deadline.
+/// Maximum number of blobs per shard that one request marks as permanently lost. Checking one blob
+/// with every replica takes a few milliseconds, and the request must finish before its deadline.
 const MAX_WRITE_OFF_BATCH_SIZE: usize = 64;
 
-/// Maximum number of dead letters in one node's report (about 300 KB). The rest are only counted.
+/// Maximum number of dead-lettered messages that one node lists in its report of pending issues
+/// (about 300 KB). The report only counts any further messages.
 const MAX_REPORTED_MESSAGES: usize = 1_000;
 
 /// Maximum number of dead letters resolved by one command. Applying a full batch takes each replica
@@ -75,7 +76,8 @@ impl AdminHandler {
     ) -> Option<AdminResponse> {
         Some(match request {
             AdminRequest::Report => AdminResponse::Report(self.reporter.build_node_report().await),
-            // Only peers send `Status`, and `AdminService::handle_rpc` handles it.
+            // A `Status` request never reaches this function. Only peers send it, and
+            // `AdminService::handle_rpc` responds to it directly.
             AdminRequest::Status => return None,
             AdminRequest::Rebalance => self.rebalance(),
             AdminRequest::WaitUntilIdle { group } => self.snapshots.wait_until_idle(group).await,
@@ -116,7 +118,8 @@ impl AdminHandler {
         }
     }
 
-    /// Writes off a batch of lost blobs in a shard that this node leads.
+    /// Marks a batch of blobs that no replica has as permanently lost, in a shard that this node
+    /// leads.
     async fn accept_blob_loss(&self, shard: ShardId, deadline: Instant) -> Option<AdminResponse> {
         let handle = self.replicas.shards.get(shard).filter(|shard| shard.fence().is_some());
         let Some((handle, group)) = handle.zip(self.replicas.group(group_of(shard))) else {
@@ -136,7 +139,8 @@ impl AdminHandler {
         Some(AdminResponse::BlobLossAccepted(count))
     }
 
-    /// Proposes `action` to a shard that this node leads. Returns `None` if the outcome is unknown.
+    /// Proposes a command that confirms or resets the date of a shard that this node leads. Returns
+    /// `None` if it is unknown whether the command was applied.
     async fn adjust_clock(
         &self,
         shard: u16,
@@ -207,7 +211,8 @@ impl AdminHandler {
             if let Outcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome {
                 count += u64::from(resolved);
             }
-            // Only move forward, so that a message that fails again is not retried twice.
+            // Continue after the last dead letter of this batch, so that a retried message that
+            // fails again is not retried a second time.
             next = last.saturating_add(1);
             if number.is_some() {
                 break;

@@ -24,7 +24,8 @@ pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result
     }
 }
 
-/// Sends `action` to the leader of every shard. Returns the number of shards that changed.
+/// Makes the leader of every shard confirm or reset the shard's date, as `action` specifies.
+/// Returns the number of shards whose date changed.
 pub(super) async fn adjust_clock(
     client: &AdminClient,
     action: ClockAction,
@@ -45,7 +46,8 @@ pub(super) async fn adjust_clock(
     join_all(requests).await.into_iter().sum()
 }
 
-/// Makes the leader of every shard write off a batch of lost blobs. Returns the number of blobs.
+/// Makes the leader of every shard mark a batch of blobs that no replica has as permanently lost.
+/// Returns the total number of blobs marked.
 pub(super) async fn accept_blob_loss(
     client: &AdminClient,
     deadline: Instant,

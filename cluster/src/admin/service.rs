@@ -82,8 +82,10 @@ impl AdminService {
         Some(wire::encode(&response).slice(1..))
     }
 
-    /// Fetches the status from a peer if this node's disk does not work. Such a node applies no
-    /// metadata changes, so its own status would never show a drain or a move completing.
+    /// Fetches the cluster status from a peer if this node's disk has failed or stalled.
+    ///
+    /// Without a working disk, this node cannot apply metadata changes. A status built here would
+    /// never show that a drain or a replica move has completed.
     async fn status_from_peer(&self, deadline: Instant) -> Option<ClusterStatus> {
         let membership = &self.client.membership;
         if self.health.disk.is_operational() {
@@ -122,7 +124,8 @@ impl AdminService {
     }
 }
 
-/// Returns `true` if the group has no leader but enough live voters to elect one soon.
+/// Returns `true` if the Raft group has no leader but a majority of its voters is live, so that a
+/// leader can be elected soon.
 fn is_between_leaders(group: &GroupStatus) -> bool {
     group.leader.is_none() && group.live.len() > group.voters.len() / 2
 }

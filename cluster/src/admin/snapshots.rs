@@ -44,8 +44,9 @@ pub(crate) struct BackupSnapshots {
     barrier: Arc<BackupBarrier>,
     /// The snapshots that this node has started, with each group's applied position and result.
     started: Mutex<BTreeMap<GroupId, (String, WriteResult)>>,
-    /// Limits concurrent writes of backup snapshots. Snapshots for peers use a separate semaphore,
-    /// so that a frozen group never waits for a slow network link.
+    /// Limits the number of backup snapshots that are written at the same time. Snapshots that are
+    /// sent to peers use a separate semaphore, so a backup snapshot never waits for a slow network
+    /// link.
     write_permits: Semaphore,
 }
 
@@ -64,8 +65,8 @@ impl BackupSnapshots {
         })
     }
 
-    /// Waits up to `IDLE_WAIT_TIMEOUT` for writes to the files of a group that this node leads to
-    /// finish. The response reports whether they did.
+    /// Waits until a group that this node leads has finished writing its checkpoint or snapshot,
+    /// for at most `IDLE_WAIT_TIMEOUT`. The response reports whether the write finished.
     pub(super) async fn wait_until_idle(&self, group: u32) -> AdminResponse {
         let leader =
             self.replicas.group(GroupId(group)).filter(|group| group.leased_term().is_some());
@@ -74,7 +75,8 @@ impl BackupSnapshots {
         AdminResponse::Idle(idle.is_ok())
     }
 
-    /// Pauses the entity messages that a shard led by this node sends to other shards.
+    /// Makes a shard that this node leads stop sending messages to other shards, so that a backup
+    /// can take consistent snapshots.
     pub(super) async fn pause_outbox(&self, group: u32, deadline: Instant) -> AdminResponse {
         let Some((group, term)) = self.confirm_leadership(group, deadline).await else {
             return AdminResponse::NotLeader;
@@ -90,8 +92,8 @@ impl BackupSnapshots {
         }
     }
 
-    /// Resumes the outbox of a shard that this node leads. The response reports whether the outbox
-    /// was still paused.
+    /// Lets a shard that this node leads send messages to other shards again, after a pause for a
+    /// backup. The response reports whether the pause was still in effect.
     pub(super) async fn resume_outbox(&self, group: u32, deadline: Instant) -> AdminResponse {
         let Some((group, term)) = self.confirm_leadership(group, deadline).await else {
             return AdminResponse::NotLeader;
@@ -101,7 +103,8 @@ impl BackupSnapshots {
         AdminResponse::OutboxResumed(was_paused)
     }
 
-    /// Freezes the state of a group that this node leads and starts writing it as a snapshot.
+    /// Captures the current state of a group that this node leads, and starts writing that state as
+    /// a backup snapshot.
     pub(super) async fn freeze(
         self: &Arc<Self>,
         group: u32,
@@ -130,8 +133,8 @@ impl BackupSnapshots {
     ) {
         let write_permits = &self.write_permits;
         let on_frozen = |applied| async move {
-            // If the requester is gone, the snapshot is still written and serves as a regular
-            // snapshot.
+            // The send fails if the backup request has been canceled. The snapshot is then still
+            // written, and Raft uses it as a regular snapshot.
             let _ = frozen_tx.send(applied);
             write_permits.acquire().await
         };
@@ -140,7 +143,8 @@ impl BackupSnapshots {
                 let last_applied = meta.last_log_id.as_ref().map(position);
                 let (term, index) = last_applied
                     .map_or((0, 0), |last_applied| (last_applied.term, last_applied.index));
-                // Reading one byte pins the snapshot, so that the next snapshot does not delete it.
+                // Read one byte of the snapshot. The store keeps a snapshot that is being read, so
+                // writing the next snapshot will not delete this one.
                 let (snapshots, pinned) =
                     (Arc::clone(&self.replicas.stores.snapshots), info.clone());
                 let _ = spawn_blocking(move || snapshots.read_chunk(&pinned, 0, 1)).await;
@@ -194,8 +198,8 @@ impl BackupSnapshots {
     ) -> Option<(Arc<RaftGroup>, u64)> {
         let group = self.replicas.group(GroupId(group))?;
         let term = group.leased_term()?;
-        // Once the read index resolves, this replica has applied every entry committed before the
-        // call.
+        // Perform a Raft ReadIndex check. When it completes, this replica has applied every entry
+        // that was committed before the check started.
         let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
         timeout_at(deadline, read_index).await.ok()?.ok()?;
         (group.leased_term() == Some(term)).then_some((group, term))

@@ -29,8 +29,8 @@ use crate::{
 
 /// Time without heartbeats after which a node is shown as gone. A restart takes less time.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The metadata group needs no more voters than this to be healthy. The controller gives it five
-/// only while five nodes are available.
+/// Number of voters that is always enough for the metadata group to count as healthy. The placement
+/// controller gives the group five voters only while five nodes are available.
 const MIN_META_VOTERS: u8 = 3;
 
 /// The inputs from which the cluster status is built.

@@ -33,7 +33,8 @@ pub(super) fn features_to_activate(
     }
 }
 
-/// Returns the features that any member supports, and the members that are older or unreachable.
+/// Compares the releases that the cluster's members run. Returns the features that at least one
+/// member supports, and lists the members that run an older release or did not respond.
 fn compare_versions(
     topology: &Topology,
     observations: &BTreeMap<NodeId, NodeObservation>,

@@ -83,8 +83,11 @@ impl VoterChange<'_> {
             .filter(|node| !self.next.contains(node))
     }
 
-    /// Returns the unhealthy future voters if the change would remove a healthy voter and leave no
-    /// healthy majority. Any other change cannot make matters worse, and may be a repair.
+    /// Returns the unhealthy voters that make this change of voters unsafe, or `None` if the change
+    /// is safe.
+    ///
+    /// A change is unsafe if it removes a healthy voter and the resulting voters have no healthy
+    /// majority. Any other change cannot harm the group, and may repair it.
     fn blockers(&self, reports: &Reports<'_>) -> Option<Vec<(u16, &'static str)>> {
         let unhealthy = unhealthy_voters(reports, self.group, self.placement);
         if self.removed().all(|node| unhealthy.contains_key(&node)) {
@@ -94,8 +97,8 @@ impl VoterChange<'_> {
             if self.placement.is_voter(node) && !self.placement.reseeding.contains(&node) {
                 return unhealthy.get(&node).copied();
             }
-            // A new replica becomes a voter only after catching up, so only the health of its node
-            // matters.
+            // This node will get a new replica, which becomes a voter only after it has caught up.
+            // Check only the health of the node.
             reports
                 .get(&node)
                 .map_or(Some(HealthProblem::Unreachable), |report| node_health(report).problem())
@@ -123,13 +126,15 @@ impl VoterCheck {
         })
     }
 
-    /// Returns for each change whether it may go ahead now, and logs why a change has to wait.
+    /// Returns one value for each planned change of voters: `true` if the change is safe to make
+    /// now. Logs the reason when a change is postponed.
     pub(crate) async fn check(&self, changes: &[VoterChange<'_>]) -> Vec<bool> {
         let mut nodes = BTreeSet::new();
         for change in changes.iter().filter(|change| change.removed().next().is_some()) {
             nodes.extend(change.removed().chain(change.next.iter().copied()));
         }
-        // Waiting for a node that is known to be down would delay every repair.
+        // Request health reports only from live nodes. Waiting for a node that is known to be down
+        // would delay every change that repairs a group.
         nodes.retain(|node| {
             *node == self.membership.local_id() || self.membership.detector.lock().is_live(*node)
         });

@@ -30,18 +30,21 @@ pub(crate) enum AdminRequest {
         /// The id of the Raft group.
         group: u32,
     },
-    /// Pauses a shard's entity messages to other shards for a backup. Sent to the shard's leader.
+    /// Makes a shard stop sending messages to other shards while a backup starts its snapshots.
+    /// Sent to the shard's leader.
     #[serde(rename = "Hold")]
     PauseOutbox {
         /// The id of the shard's Raft group.
         group: u32,
     },
-    /// Freezes a group's state and starts a backup snapshot. Sent to the group's leader.
+    /// Captures a group's current state and starts writing it as a backup snapshot. Sent to the
+    /// group's leader.
     Freeze {
         /// The id of the Raft group.
         group: u32,
     },
-    /// Resumes a shard's entity messages to other shards. Sent to the shard's leader.
+    /// Lets a shard send messages to other shards again after a pause for a backup. Sent to the
+    /// shard's leader.
     #[serde(rename = "Release")]
     ResumeOutbox {
         /// The id of the shard's Raft group.
@@ -62,16 +65,17 @@ pub(crate) enum AdminRequest {
         /// The byte offset of the chunk in the snapshot.
         offset: u64,
     },
-    /// Writes off a batch of lost blobs. Sent to the shard's leader.
+    /// Marks a batch of blobs that no replica has as permanently lost. Sent to the shard's leader.
     AcceptBlobLoss {
         /// The id of the shard.
         shard: u16,
     },
-    /// Confirms or resets a shard's date. Sent to the shard's leader.
+    /// Confirms or resets the date that a shard uses to expire data, after the wall clock has
+    /// jumped. Sent to the shard's leader.
     AdjustClock {
         /// The id of the shard.
         shard: u16,
-        /// Whether to confirm or reset the date.
+        /// Whether to confirm or reset the date that the shard uses to expire data.
         action: ClockAction,
     },
     /// Lists the node's issues that need an operator, such as dead letters.
@@ -96,22 +100,23 @@ pub(crate) enum AdminRequest {
 pub(crate) enum AdminResponse {
     /// The response to [`AdminRequest::Report`].
     Report(NodeReport),
-    /// The rebalance requested by [`AdminRequest::Rebalance`] has started.
+    /// The rebalancing of replicas that [`AdminRequest::Rebalance`] requested has started.
     #[serde(rename = "Begun")]
     Started,
     /// The request had no effect because this node does not lead the group.
     NotLeader,
-    /// The response to [`AdminRequest::WaitUntilIdle`]: `true` if no write to the group's files is
-    /// running.
+    /// The response to [`AdminRequest::WaitUntilIdle`]. Contains `false` if the group is still
+    /// writing a checkpoint or a snapshot, and `true` otherwise.
     #[serde(rename = "Rests")]
     Idle(bool),
-    /// The shard's outbox is paused until it is resumed or `BARRIER_TTL` passes.
+    /// The shard has stopped sending messages to other shards. The pause ends with a `ResumeOutbox`
+    /// request, or after `BARRIER_TTL`.
     #[serde(rename = "Held")]
     OutboxPaused,
-    /// The group's state is frozen, and its snapshot is being written.
+    /// The group's state has been captured for the backup, and is being written as a snapshot.
     Frozen(PendingSnapshot),
-    /// The response to [`AdminRequest::ResumeOutbox`]: `true` if the outbox stayed paused under one
-    /// leader until now.
+    /// The response to [`AdminRequest::ResumeOutbox`]. Contains `true` if the shard's messages to
+    /// other shards stayed paused until now, without a change of leader.
     #[serde(rename = "Released")]
     OutboxResumed(bool),
     /// The backup snapshot has been written.
@@ -126,8 +131,8 @@ pub(crate) enum AdminResponse {
     /// The requested backup snapshot does not exist on this node, or has been deleted.
     #[serde(rename = "Gone")]
     SnapshotNotFound,
-    /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] wrote off; `None` if a replica
-    /// that may have a copy did not respond.
+    /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] marked as permanently lost.
+    /// Contains `None` if a replica that may have a copy did not respond.
     BlobLossAccepted(Option<u64>),
     /// The response to [`AdminRequest::AdjustClock`]: `true` if the shard's date changed.
     ClockAdjusted(bool),
@@ -150,7 +155,8 @@ pub(crate) struct NodePendingIssues {
     /// The dead letters of the shards that the node leads.
     #[serde(rename = "messages")]
     pub(crate) dead_letters: Vec<DeadLetter>,
-    /// The number of dead letters left out because the report is full.
+    /// The number of dead-lettered messages that are not listed because the report reached its size
+    /// limit.
     #[serde(rename = "more")]
     pub(crate) omitted: u64,
     /// Whether the node is low on disk space.
@@ -192,7 +198,8 @@ pub(crate) struct NodeReport {
     /// Whether a disk write or sync has failed on the node.
     #[serde(default)]
     pub(crate) disk_failed: bool,
-    /// Whether the sync that was requested for this report did not return in time.
+    /// Whether the disk is slow to respond. The node starts a disk sync when it builds this report,
+    /// and sets this field if the sync does not finish in time.
     #[serde(default)]
     pub(crate) sync_pending: bool,
     /// The members from which the node receives no heartbeats.

@@ -25,19 +25,19 @@ pub struct ReferencedBlob {
 }
 
 impl ReferencedBlob {
-    /// Decodes a shard's row. Returns `None` if the row does not describe a blob, or the blob was
-    /// written off.
+    /// Decodes a shard's row as a reference to a blob. Returns `None` for other kinds of rows, and
+    /// for a blob that an operator has accepted as permanently lost.
     pub fn from_row(key: &[u8], value: &[u8]) -> Option<Self> {
         let (id, row) = decode_entry(key, value).filter(|(_, row)| !row.is_written_off())?;
         Some(Self { id, chunk_count: row.chunk_count(), root: row.root })
     }
 }
 
-/// Copies the blobs that a shard's rows reference from the backup, which must contain `expected`
-/// blobs.
+/// Copies a shard's blobs from the backup to the node's blob store. The backup must contain
+/// `expected` of the blobs that the shard's rows reference.
 ///
-/// A blob is absent if its message was acknowledged or expired while the backup was taken. Such
-/// messages are removed.
+/// The backup lacks a blob if the blob's message was acknowledged or expired while the backup was
+/// taken. This function removes such messages from the shard.
 pub(crate) fn restore_blobs(
     group: GroupId,
     rows: &mut impl RowsWrite,
@@ -50,8 +50,8 @@ pub(crate) fn restore_blobs(
         let page = list_blobs(rows, next, PAGE_SIZE).map_err(map_storage_error(group))?;
         let Some((last, _)) = page.last() else { break };
         next = next_id(*last);
-        // A written-off blob keeps its row and its message, so that the recipient still learns of
-        // the loss.
+        // Skip blobs that an operator has accepted as permanently lost. Their rows and messages are
+        // kept, so that the recipient still learns of the loss.
         for (blob, row) in page.into_iter().filter(|(_, row)| !row.is_written_off()) {
             let is_in_backup = source.is_some_and(|source| {
                 source.root_checksum(group, blob, row.chunk_count()).is_some()
@@ -62,9 +62,10 @@ pub(crate) fn restore_blobs(
                         BlobOwner::Message(mailbox, priority, seq) => {
                             orphaned.push((mailbox, (priority, seq)))
                         }
-                        // The blob was released before the backup finished. An entity handles the
-                        // missing blob itself, and a linked device gets its copy of the message
-                        // without content.
+                        // The blob was deleted before the backup finished. If an entity (such as an
+                        // upload) referenced the blob, the entity handles the missing blob itself.
+                        // If a message was waiting to be copied to a linked device, that device
+                        // gets the message without content.
                         BlobOwner::EntityRow(..) | BlobOwner::Outbox(..) => {
                             remove_missing(rows, blob)
                         }

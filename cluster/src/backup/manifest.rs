@@ -51,8 +51,8 @@ pub struct ManifestGroup {
     /// The counts of devices, API keys and messages in the snapshot.
     #[serde(rename = "tally")]
     pub stats: BackupStats,
-    /// The number of blobs stored next to the snapshot. Any other blobs that its rows reference
-    /// were released while the backup was taken.
+    /// The number of blobs that the backup stores next to this group's snapshot. The snapshot can
+    /// reference further blobs, which were deleted while the backup was taken.
     #[serde(default)]
     pub blobs: u64,
 }

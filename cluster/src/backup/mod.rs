@@ -2,11 +2,11 @@
 //!
 //! - `manifest`: the [`Manifest`] that describes a backup.
 //! - `stats`: the [`BackupStats`] counted from a shard's rows.
-//! - `blobs`: the blobs that a shard's rows reference, stored next to its snapshot.
+//! - `blobs`: the blobs (files and large messages) of a shard, stored next to its snapshot.
 //! - `restore`: fills one node's stores from a backup.
 //!
-//! A backup has one snapshot per group, written by the group's leader. The snapshots form a
-//! consistent cut (see `admin::backup`), so each message between entities of different shards
+//! A backup has one snapshot per Raft group, written by the group's leader. The snapshots are
+//! consistent with each other (see `admin::backup`), so each message that one shard sent to another
 //! appears exactly once.
 //!
 //! Each node of a new cluster restores independently, from the same backup and the same list of

@@ -24,10 +24,11 @@ use crate::{
     raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
 };
 
-/// Number of bits in the offset that a restore adds to the backup's Raft terms.
+/// Size in bits of the number that a restore adds to every Raft term in the backup.
 ///
-/// The offset is a hash of the backup id and the cluster configuration. Nodes restored from
-/// different inputs therefore get different terms, except with a probability of 1 in 16 million.
+/// The number is a hash of the backup id and the cluster configuration. Nodes that are restored
+/// from different backups or configurations therefore get different terms. The probability of a
+/// collision is 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
 
 /// The result of restoring one node.
@@ -102,7 +103,8 @@ pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), Rest
     Ok(config.validate()?)
 }
 
-/// The topology and term offset of the new cluster. Every node computes the same values.
+/// The topology of the restored cluster, and the number that is added to the backup's Raft terms.
+/// Every node computes the same values.
 struct RestorePlan {
     topology: Topology,
     /// The offset added to the Raft terms in the backup.
@@ -173,7 +175,8 @@ impl RestorePlan {
             metadata: Placement::initial(&nodes),
             shards: placements.iter().map(|nodes| Placement::initial(nodes)).collect(),
             settings,
-            // A new cluster cannot be downgraded to an earlier release, so enable all features.
+            // Enable all features that this release supports. That is safe because a restored
+            // cluster cannot be downgraded to an earlier release.
             features: SUPPORTED_FEATURES,
         };
         Ok(Self { topology, term_offset: 1 + (bits >> (64 - TERM_OFFSET_BITS)) })

@@ -85,7 +85,8 @@ impl ClusterBlobs {
         let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
         match self.reader.read(from, blob, 0, deadline).await {
             Ok(content) => self.writer.write(to, &content, deadline).await.map(Some),
-            // The linked device receives the message with its content marked as missing.
+            // The source blob no longer exists. The message is still copied to the linked device,
+            // with its content marked as missing.
             Err(BlobReadError::NotFound | BlobReadError::Lost | BlobReadError::WrittenOff) => {
                 Ok(None)
             }
@@ -93,8 +94,8 @@ impl ClusterBlobs {
         }
     }
 
-    /// Returns the shard of the owning entity. Fails until the blob feature is enabled in the
-    /// cluster.
+    /// Returns the shard that stores the blobs of `owner`. Fails until `Feature::Blobs` is enabled
+    /// in the cluster.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
         let topology =
             self.membership.topology().filter(|topology| topology.has_feature(Feature::Blobs));
@@ -120,7 +121,8 @@ impl ClusterBlobs {
             commit_deadline_ms(blob) >= self.writer.shard_time.shard_time_ms(shard);
         match self.writer.replicate_chunk(shard, put, deadline).await {
             Ok(_) => Ok(()),
-            // The node had misjudged the shard's time and now knows it, so a new upload succeeds.
+            // This node's estimate of the shard's clock was too early, so the upload's deadline had
+            // already passed. The estimate is now corrected, and a new upload will succeed.
             Err(ChunkWriteError::ClockBehind) if lease_seems_valid => Err(BlobError::Unavailable),
             Err(ChunkWriteError::ClockBehind) => Err(BlobError::Gone),
             Err(ChunkWriteError::NoSpace) => Err(BlobError::NoSpace),
@@ -128,8 +130,8 @@ impl ClusterBlobs {
         }
     }
 
-    /// Makes every replica fetch the upload's missing chunks, and waits until a majority reports
-    /// the same root checksum.
+    /// Finishes the upload of a blob. Makes every replica fetch the chunks that it lacks, and waits
+    /// until a majority reports the same checksum for the whole blob.
     async fn complete_upload(
         &self,
         shard: ShardId,
@@ -246,7 +248,8 @@ impl BlobService for ClusterBlobs {
         Box::pin(async move {
             let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
             match self.reader.read(self.shard(owner)?, blob, index, deadline).await {
-                // A chunk may be shorter than the size that the uploader declared.
+                // Limit the range to the chunk's real length, which can be less than the size that
+                // the uploader declared.
                 Ok(chunk) => {
                     Ok(chunk.slice(part.start.min(chunk.len())..part.end.min(chunk.len())))
                 }

@@ -25,7 +25,8 @@ use crate::{
 /// descriptor.
 const MAX_CONCURRENT_DISK_OPS: usize = 16;
 
-/// The group and incarnation that identify a local replica.
+/// Identifies a local replica by its Raft group and its incarnation, a number that increases each
+/// time the replica is re-seeded.
 pub(super) type ReplicaKey = (GroupId, u32);
 
 /// The result of scrubbing one chunk.
@@ -34,7 +35,7 @@ pub(crate) struct ChunkScrubResult {
     pub(crate) bytes: u64,
     /// Whether the chunk was corrupt or missing.
     pub(crate) is_corrupt: bool,
-    /// The blob id and chunk index at which the scrub continues.
+    /// The blob id and the chunk index of the next chunk to verify.
     pub(crate) next: (BlobId, u32),
 }
 
@@ -44,7 +45,8 @@ pub(crate) struct LocalBlobs {
     health: Arc<NodeHealth>,
     /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
     disk_permits: Semaphore,
-    /// Blobs that a replica should have but could not read, until the next repair takes them.
+    /// For each replica, the blobs that it should have but could not read. The next run of the blob
+    /// repair removes them from this map and repairs them.
     pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
 }
 
@@ -93,7 +95,8 @@ impl LocalBlobs {
         }
     }
 
-    /// Stores a chunk of an upload, unless its lease has expired or the disk is low on space.
+    /// Stores one chunk of a blob upload. Rejects the chunk if the upload's deadline has passed or
+    /// the disk is low on space.
     pub(super) async fn put_chunk(
         &self,
         (group, blob, index): (GroupId, BlobId, u32),
@@ -160,7 +163,8 @@ impl LocalBlobs {
         .await
     }
 
-    /// Schedules a repair for a blob that the replica should have but cannot read.
+    /// Records that the replica cannot read a blob that it should have, so that the next run of the
+    /// blob repair fetches the blob.
     pub(super) fn mark_suspect(&self, group: &RaftGroup, blob: BlobId) {
         self.suspects.lock().entry(replica_key(group)).or_default().insert(blob);
     }
@@ -198,7 +202,8 @@ impl LocalBlobs {
         Some(())
     }
 
-    /// Deletes the chunks of the blobs that the replica has released since the last call.
+    /// Deletes the chunk files of the blobs that the replica has stopped referencing since the last
+    /// call.
     pub(super) async fn remove_released(&self, group: &Arc<RaftGroup>) -> Option<()> {
         let released = group.state.take_released();
         if released.is_empty() {
@@ -209,14 +214,16 @@ impl LocalBlobs {
         Some(())
     }
 
-    /// Deletes the chunks of unreferenced blobs whose commit deadline has passed.
+    /// Deletes the chunk files of blobs that no row references and whose upload deadline has
+    /// passed.
     pub(super) async fn collect_garbage(&self, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
         let _blob_guard = group.state.blob_lock().await?;
         let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
         let result = spawn_blocking(move || {
             let mut garbage = Vec::new();
             let result = store.for_each_chunk(replica.id, &mut |blob, index| {
-                // After the commit deadline, no later log entry can add a reference to the blob.
+                // After a blob's upload deadline, no log entry can add a reference to the blob. An
+                // unreferenced blob is then safe to delete.
                 if commit_deadline_ms(blob) < now_ms
                     && read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false)
                 {

@@ -1,4 +1,5 @@
-//! Replication, reading and repair of blob data.
+//! Replication, reading and repair of blobs: files and messages that are too large for the Raft
+//! log.
 //!
 //! A blob is written to the replicas of its owner's shard and read from any replica that has it.
 //! The shard's rows record which blobs exist ([`crate::machine::blobs`]). `docs/adr/0014-blobs.md`
@@ -10,7 +11,7 @@
 //! - `server`, `wire`: the blob RPCs between nodes.
 //! - `backend`: the `BlobService` that frontends use, and copies between shards.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
-//! - `shard_time`: estimates shard time for upload leases.
+//! - `shard_time`: estimates a shard's replicated clock, to set the deadline of an upload.
 //! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.
 
 mod backend;

@@ -40,7 +40,7 @@ pub(crate) enum BlobReadError {
     #[error("every copy of the blob is lost")]
     Lost,
     /// The blob is lost, and an operator has accepted the loss.
-    #[error("the blob was written off")]
+    #[error("the blob is lost, and an operator has accepted the loss")]
     WrittenOff,
     /// No replica that has the blob responded in time.
     #[error("no replica that has the blob responded")]
@@ -108,11 +108,12 @@ impl BlobReader {
         }
     }
 
-    /// Requests a chunk from one replica after another, allowing each replica `timeout`.
+    /// Requests a blob chunk from one replica after another, and waits up to `timeout` for each
+    /// replica.
     ///
-    /// A loss is reported only after two rounds. In one round, a replica could repair its copy just
-    /// after responding. The source of that repair could then lose its own copy before it is
-    /// queried.
+    /// The chunk is reported as lost only after all replicas were queried twice. One round is not
+    /// enough: replica A could respond that it has no copy and then fetch the chunk from replica B.
+    /// Replica B could then lose its copy before it is queried.
     pub(super) async fn find_chunk(
         &self,
         (group, blob, index): (GroupId, BlobId, u32),
@@ -137,7 +138,8 @@ impl BlobReader {
                             return Ok(chunk);
                         }
                         tracing::error!(%node, "failed to decrypt blob chunk, this is a bug");
-                        // A copy that cannot be decrypted is as useless as a deleted one.
+                        // Treat a chunk that cannot be decrypted as a missing file, because this
+                        // replica's copy is unusable.
                         responses.push(Some(BlobResponse::FileMissing));
                     }
                     response => responses.push(response),
@@ -165,8 +167,10 @@ impl BlobReader {
         }
     }
 
-    /// Counts and logs a read that found every copy of a blob lost. The recipient may acknowledge
-    /// the message before any replica raises its alarm, and the operator must still find out.
+    /// Counts and logs a read that failed because no replica has a copy of the blob.
+    ///
+    /// This informs the operator of the loss even if the recipient acknowledges the blob's message
+    /// before any replica has raised its alarm for lost blobs.
     fn report_lost_read(&self, group: GroupId) {
         ::metrics::counter!(metrics::LOST_BLOB_READS_TOTAL).increment(1);
         let (last_logged, suppressed) = &mut *self.lost_reads.lock();
@@ -180,10 +184,12 @@ impl BlobReader {
     }
 }
 
-/// Determines why no replica returned a chunk. `None` stands for a replica that did not respond.
+/// Determines from the replicas' responses why a blob chunk could not be read. `None` stands for a
+/// replica that did not respond.
 ///
-/// Both `NotFound` and `Lost` need the agreement of every replica. Replicas disagree while the
-/// blob's release is being applied, and a replica that does not respond may have the last copy.
+/// The result is `NotFound` or `Lost` only if every replica gave the same response. Responses
+/// differ while only some replicas have applied the blob's deletion. A replica that did not respond
+/// may have the last copy.
 fn classify(responses: &[Option<BlobResponse>]) -> BlobReadError {
     let all = |expected| {
         !responses.is_empty()

@@ -2,16 +2,17 @@
 //!
 //! Missing blobs are fetched from other replicas, and unreferenced blobs are deleted.
 //!
-//! Blob ids are ordered by commit deadline. No blob can be added after its deadline, so ids before
-//! the time of the last successful scan need no further scan.
+//! A *scan* checks that the replica has the blobs that its rows reference. Each blob id starts with
+//! the deadline by which the blob must be committed. No blob can be added after its deadline, so a
+//! scan skips the ids whose deadline is earlier than the last successful scan.
 //!
-//! Files can also disappear while the node runs. A rate-limited audit therefore cycles through all
-//! rows and checks that their files exist. Deletions rarely affect only one file, so the first
-//! absent file raises an alarm and starts a scan of the whole replica.
+//! Files can also disappear while the node runs. A slow background check, the *audit*, therefore
+//! goes through all blob rows repeatedly and checks that their files exist. Deletions rarely affect
+//! only one file, so the first absent file raises an alarm and starts a scan of the whole replica.
 //!
 //! A blob is *missing* while another replica may have it, and *lost* once every replica has
-//! confirmed that it has no copy. Each state has its own alarm. A lost blob does not keep a replica
-//! from becoming a voter, because waiting cannot bring it back.
+//! confirmed that it has no copy. Each state has its own alarm. A replica may become a voter
+//! without a lost blob, because waiting cannot bring the blob back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,23 +59,26 @@ const PAGE_SIZE: usize = 128;
 const MAX_CONCURRENT_FETCHES: usize = 4;
 /// Maximum time for another replica to return a chunk.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of timeouts allowed while fetching one chunk: one for each replica of the largest group.
+/// Total time allowed for fetching one chunk, as a multiple of `FETCH_TIMEOUT`. This allows one
+/// timeout for each replica of the largest possible group.
 const MAX_FETCH_ATTEMPTS: u32 = 5;
-/// Maximum number of suspect blobs tracked per replica. At this limit, all blobs are scanned again.
+/// Maximum number of missing or unreadable blobs that the repair tracks individually for one
+/// replica. When this number is reached, the repair checks all blobs of the replica instead.
 const MAX_SUSPECTS: usize = 1024;
 /// Number of blob files whose existence a node checks per second, over all its replicas. Each costs
 /// one `stat` call, so this takes well under 1% of a CPU and covers a million files in 17 minutes.
 const AUDIT_FILES_PER_TICK: usize = 1024;
-/// Minimum number of files audited per replica and tick, so that every audit progresses on a node
-/// with many replicas.
+/// Minimum number of blob files per replica whose existence is checked in each tick. This minimum
+/// lets the check make progress even on a node with many replicas.
 const MIN_AUDIT_FILES: usize = 8;
-/// The audit budget, in files, charged for checking a lost blob again. The check takes two requests
-/// to every replica.
+/// Cost of searching for a lost blob again, counted as this many checks of local files against the
+/// limit per tick. The search sends two requests to every replica.
 const AUDIT_LOST_COST: usize = 16;
-/// Delay between two audits of a replica's blob files, which keeps an idle node idle.
+/// Delay between two passes that check whether a replica's blob files exist. Without the delay, an
+/// idle node would check its files continuously.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
-/// The delay before a replica that lacks new blobs raises an alarm. A write needs only a majority,
-/// so the other replicas often lack a blob for a moment.
+/// Time for which a replica may lack a new blob before it raises an alarm. A blob write waits only
+/// for a majority, so the remaining replicas often lack the blob for a moment.
 const ALARM_DELAY: Duration = Duration::from_secs(2);
 
 const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching \
@@ -83,27 +87,30 @@ const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or f
 /// The progress of blob repair for one replica.
 #[derive(Debug, Default)]
 struct RepairState {
-    /// The id at which the next scan starts. All earlier blobs are complete, except for `suspects`.
+    /// The blob id at which the next search for missing blobs starts. The replica has all blobs
+    /// with lower ids, except those listed in `suspects`.
     scan_from: Option<BlobId>,
-    /// The replica's count of installed snapshots when this state was created. A new snapshot
-    /// invalidates the state.
+    /// The number of snapshots that the replica had installed when this repair state was created.
+    /// If the number changes, the repair starts over.
     snapshot_installs: u64,
     last_gc: Option<Instant>,
-    /// Blobs before `scan_from` that were found missing or corrupt. Each stays here until it is
-    /// repaired or released.
+    /// Blobs with ids below `scan_from` that were found missing or corrupt. A blob stays in this
+    /// set until it is repaired or no longer referenced.
     suspects: BTreeSet<BlobId>,
     missing: usize,
-    /// The applied index at which all blobs were complete, if none has been found missing since.
+    /// The applied log index at which the replica last had all its blobs. Reset to `None` when a
+    /// blob is found missing.
     complete_at: Option<u64>,
     /// The time at which to raise the alarm for missing blobs, or `None` if none is missing.
     alarm_at: Option<Instant>,
     /// Blobs of which no replica has a copy. Bounded by the number of blob rows in the shard.
     lost: BTreeSet<BlobId>,
-    /// The blob id at which the audit continues, or `None` between two audits.
+    /// The blob id at which the background check for deleted blob files continues, or `None`
+    /// between two passes of that check.
     audit_cursor: Option<BlobId>,
     /// The time at which the last audit of blob files ended.
     last_audit: Option<Instant>,
-    /// The node's alarms, and the group for which this replica raises them.
+    /// The node's list of alarms, to which the repair adds alarms for `group`.
     alarms: Alarms,
     group: Option<u32>,
 }
@@ -134,7 +141,8 @@ impl RepairState {
         self.alarms.raise(AlarmKind::BlobsLost, self.group, detail);
     }
 
-    /// Returns the next rows to audit, which together cost about `budget`.
+    /// Returns the next blob rows whose files should be checked for existence. Checking them costs
+    /// about as much as checking `budget` files.
     fn next_audit_page(
         &mut self,
         group: &RaftGroup,
@@ -155,7 +163,8 @@ impl RepairState {
         self.last_audit = Some(Instant::now());
         page.truncate(end.unwrap_or(page.len()));
         page.retain(|(_, row)| !row.is_written_off());
-        // Blobs in this range that were released or written off no longer count as lost.
+        // Remove blobs in this page's id range from `lost` if they are no longer referenced, or if
+        // an operator has accepted their loss.
         let range = self.lost.range(from..).copied();
         let range = range.take_while(|blob| self.audit_cursor.is_none_or(|end| *blob < end));
         let resolved = range.filter(|blob| page.binary_search_by_key(blob, |row| row.0).is_err());
@@ -165,8 +174,10 @@ impl RepairState {
         Some(page)
     }
 
-    /// Adds `suspects` to the repair state and returns the blob id at which the scan starts.
-    /// Suspects before that id are checked individually.
+    /// Prepares a search for missing blobs, and returns the blob id at which the search starts.
+    ///
+    /// `suspects` holds blobs that could not be read. Those with a lower id than the returned id
+    /// are remembered, so that they can be checked individually.
     fn start_scan(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
         self.suspects.extend(suspects);
         if self.suspects.len() >= MAX_SUSPECTS {
@@ -241,8 +252,8 @@ impl BlobRepairer {
             for group in groups {
                 if group.id != METADATA_GROUP && !self.health.disk.has_failed() {
                     let repairer = Arc::clone(&self);
-                    // The task needs no cancellation, and exits at once if the replica is already
-                    // being repaired.
+                    // The repair task does not need to be canceled. It exits at once if another
+                    // task is already repairing this replica.
                     tokio::spawn(async move { repairer.tick(&group, budget).await });
                 }
             }
@@ -260,12 +271,14 @@ impl BlobRepairer {
         Arc::clone(self.repair_state.lock().entry(replica_key(group)).or_insert_with(new))
     }
 
-    /// Repairs a replica's blobs and continues its audit, unless another task is doing so.
+    /// Fetches a replica's missing blobs, and checks that the next few blob files still exist. Does
+    /// nothing if another task is already repairing the replica.
     async fn tick(&self, group: &Arc<RaftGroup>, budget: usize) {
         let repair_state = self.repair_state(group);
         let Ok(mut repair_state) = repair_state.try_lock() else { return };
-        // The rows are read before the repair, and their files are checked after it. If the repair
-        // succeeds, an absent file must have been deleted, because no transfer is pending.
+        // Read the blob rows before the repair, and check their files after the repair. A
+        // successful repair leaves no transfer pending for these rows, so a file that is absent
+        // afterward must have been deleted.
         let page = repair_state.next_audit_page(group, budget).unwrap_or_default();
         let was_complete = self.repair_replica(group, &mut repair_state).await.is_some();
         let (lost, page): (Vec<_>, Vec<_>) =
@@ -286,8 +299,8 @@ impl BlobRepairer {
         }
     }
 
-    /// Returns up to `limit` lost blobs of a replica, after confirming each loss with every
-    /// replica.
+    /// Returns up to `limit` blobs of the group that no replica has. Queries every replica again
+    /// for each blob before including it.
     pub(crate) async fn confirm_lost(
         &self,
         group: &Arc<RaftGroup>,
@@ -313,11 +326,11 @@ impl BlobRepairer {
         Some(confirmed)
     }
 
-    /// Repairs a replica and returns the log index up to which it has all blobs, or `None` if some
-    /// are missing.
+    /// Fetches a replica's missing blobs and returns the log index up to which the replica has all
+    /// blobs. Returns `None` if blobs are still missing.
     ///
-    /// Waits for a running repair instead of skipping it. Otherwise a busy replica would never be
-    /// reported as complete.
+    /// If a repair is already running, this function waits for it. Returning early instead would
+    /// mean that a busy replica is never reported as having all blobs.
     pub(super) async fn complete_at(&self, group: &Arc<RaftGroup>) -> Option<u64> {
         let repair_state = self.repair_state(group);
         self.repair_replica(group, &mut *repair_state.lock().await).await
@@ -329,7 +342,8 @@ impl BlobRepairer {
         repair_state: &mut RepairState,
     ) -> Option<u64> {
         self.local.remove_released(group).await?;
-        // The rows of a lagging replica may reference blobs that were deleted long ago.
+        // Skip the repair until the replica has caught up. Its outdated rows may reference blobs
+        // that the other replicas deleted long ago.
         if !group.is_up_to_date() {
             return None;
         }
@@ -345,8 +359,8 @@ impl BlobRepairer {
             return Some(index);
         }
         repair_state.complete_at = None;
-        // The rest of this function is cancel-safe, because unfinished work stays recorded in
-        // `repair_state`.
+        // The rest of this function is safe to cancel at any `.await`, because `repair_state` keeps
+        // a record of the blobs that still need to be checked.
         let from = repair_state.start_scan(suspects.unwrap_or_default());
         if repair_state.last_gc.is_none_or(|last_gc| last_gc.elapsed() >= GC_INTERVAL) {
             self.local.collect_garbage(group, now_ms).await?;
@@ -407,12 +421,14 @@ impl BlobRepairer {
         (blob, row): (BlobId, &BlobRow),
         repair_state: &mut RepairState,
     ) -> Option<bool> {
-        // The audit checks lost blobs again, within its budget.
+        // Do not fetch a blob that is known to be lost. `tick` searches for lost blobs again, at a
+        // limited rate.
         let is_lost = row.is_written_off() || repair_state.lost.contains(&blob);
         if is_lost || self.local.has_all_chunks(group.id, (blob, row)).await {
             return Some(true);
         }
-        // Update the alarms before the repair, because a large repair takes hours.
+        // Update the alarms for missing blobs before fetching the blob, because fetching many blobs
+        // can take hours.
         repair_state.alarm_at.get_or_insert_with(|| Instant::now() + ALARM_DELAY);
         repair_state.update_alarms();
         let outcome = self.repair_blob(group, (blob, row)).await?;
@@ -431,8 +447,9 @@ impl BlobRepairer {
         let mut outcome = self.fetch_missing_chunks(group, (blob, row)).await?;
         if outcome == RepairOutcome::Done && !self.local.has_all_chunks(group.id, (blob, row)).await
         {
-            // A chunk is left over from another attempt at the upload. The root checksum does not
-            // show which chunk, so the whole blob must come from one replica.
+            // All chunks exist, but one is left over from another attempt at the upload. The
+            // checksum of the whole blob does not show which chunk is wrong, so fetch all chunks
+            // again from a single replica.
             outcome = RepairOutcome::Unavailable;
             for node in replica_nodes(&self.membership, group.id) {
                 if node != self.membership.local_id()
@@ -536,9 +553,9 @@ impl BlobRepairer {
 /// The result of an attempt to repair a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RepairOutcome {
-    /// The replica has the blob, or no longer needs it.
+    /// The local replica now has the blob, or no longer references it.
     Done,
-    /// A replica that may have a missing chunk did not provide it.
+    /// A chunk is still missing. Another replica may have the chunk, but did not send it.
     Unavailable,
     /// At least one chunk is absent from every replica. The other chunks were repaired.
     Lost,
@@ -553,9 +570,11 @@ mod tests {
         let blob = |until_ms| blob_id(until_ms, 7);
         let mut repair_state = RepairState::default();
         repair_state.scan_from = Some(blob_id(100, 0));
-        // Blob 200 lies after `scan_from`, so the scan covers it and it need not stay a suspect.
+        // Blob 200 has a higher id than `scan_from`. The scan will check it anyway, so it is not
+        // kept in `suspects`.
         assert_eq!(repair_state.start_scan([blob(3), blob(200)].into()), blob_id(100, 0));
-        // Start another scan without finishing the first, as if the first had been canceled.
+        // Start a second scan without finishing the first, as if the first had been canceled.
+        // `suspects` must keep the blobs of both scans.
         repair_state.start_scan([blob(5)].into());
         assert_eq!(repair_state.suspects, [blob(3), blob(5)].into());
         let overflow = (0..MAX_SUSPECTS as u64).map(blob).collect();

@@ -41,8 +41,9 @@ impl BlobServer {
     /// Handles a blob RPC whose service tag has been removed. Returns `None` to reject the request.
     pub(crate) async fn handle_rpc(self: Arc<Self>, request: Bytes) -> Option<Bytes> {
         let response = self.handle_request(wire::decode(&request)?).await?;
-        // Release 0.2 cannot decode `FileMissing` and would take `NotFound` for a released blob. A
-        // rejected request makes the reader retry, which is the safe outcome.
+        // Release 0.2 cannot decode `FileMissing`, and would understand `NotFound` to mean that the
+        // blob was deleted on purpose. Reject the request instead, which safely makes the reading
+        // node retry.
         if response == BlobResponse::FileMissing
             && !self.membership.is_feature_enabled(Feature::LostBlobs)
         {

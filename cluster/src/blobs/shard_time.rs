@@ -1,8 +1,8 @@
-//! Estimates a shard's time on the node that writes a blob.
+//! Estimates a shard's replicated clock (*shard time*) on the node that writes a blob.
 //!
-//! A blob's id contains the shard time at which its upload lease expires. After a clock jump, shard
-//! time differs from the wall clock. An estimate that is too early makes the replicas reject the
-//! upload. An estimate that is too late only delays the cleanup of an abandoned upload.
+//! A blob's id contains the deadline of its upload, measured in shard time. After the wall clock
+//! jumps, shard time differs from the wall clock. If the estimate is too early, the replicas reject
+//! the upload. If the estimate is too late, the cleanup of an abandoned upload is only delayed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +15,8 @@ use crate::{model::ShardId, process::Process, replicas::Replicas, shard::handle:
 pub(crate) struct ShardTimeEstimator {
     process: Arc<Process>,
     replicas: Arc<Replicas>,
-    /// The shard times that replicas reported when they rejected an upload, and when they did.
+    /// For each shard, the time on the shard's clock that a replica reported when it rejected an
+    /// upload, and the instant at which that report arrived.
     reported: Mutex<BTreeMap<ShardId, (u64, Instant)>>,
 }
 
@@ -28,7 +29,8 @@ impl ShardTimeEstimator {
         })
     }
 
-    /// Returns this node's estimate of the current time of `shard`.
+    /// Returns this node's estimate of the current time on the replicated clock of `shard`, in
+    /// milliseconds.
     pub(crate) fn shard_time_ms(&self, shard: ShardId) -> u64 {
         let wall_ms = self.process.env.clock.wall_ms();
         let estimate = |replica: &ShardHandle| {
@@ -36,14 +38,15 @@ impl ShardTimeEstimator {
         };
         let local_ms = match self.replicas.shards.get(shard) {
             Some(replica) => estimate(&replica),
-            // Clock jumps affect all shards alike, so the other local shards give the best
-            // estimate.
+            // This node has no replica of the shard. A jump of the wall clock affects all shards in
+            // the same way, so the clocks of the other local shards give the best estimate.
             None => self.replicas.shards.all().iter().map(estimate).max().unwrap_or(wall_ms),
         };
         local_ms.max(self.reported_ms(shard).unwrap_or(0))
     }
 
-    /// Records the shard time that a replica reported when it rejected an upload.
+    /// Records the time on the shard's clock that a replica reported when it rejected an upload as
+    /// expired. Later estimates use this time.
     pub(super) fn record(&self, shard: ShardId, time_ms: u64) {
         self.reported.lock().insert(shard, (time_ms, Instant::now()));
     }

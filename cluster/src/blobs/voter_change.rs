@@ -1,7 +1,9 @@
-//! Ensures that every committed blob is still on a majority after the voters change.
+//! Ensures that a majority of a shard's voters still has every committed blob after the voters
+//! change.
 //!
-//! The leader checks that the future voters have all blobs. It accepts no new blobs between the
-//! last check and the membership change. Later blobs need a majority of the new voters.
+//! The leader checks that the future voters have all blobs. From the last check until the
+//! membership change, the leader accepts no new blobs. After the change, a new blob must be stored
+//! on a majority of the new voters.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -24,20 +26,24 @@ use crate::{
 const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl BlobServer {
-    /// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if
-    /// they do not. The leader accepts no new blobs until the returned guard is dropped.
+    /// Checks that the future `voters` have enough of the shard's blobs to replace the current
+    /// voters. Returns `None` if blobs are missing.
+    ///
+    /// On success, the leader accepts no new blobs until the returned guard is dropped.
     pub(crate) async fn prepare_voter_change(
         &self,
         group: &Arc<RaftGroup>,
         voters: &BTreeSet<u64>,
     ) -> Option<BlobPauseGuard> {
         let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
-        // Check once before pausing new blobs, because a replica may have much to fetch or apply.
+        // Run a first check while new blobs are still accepted. A replica may need a long time to
+        // fetch blobs or apply entries, and the pause should be short.
         if !self.wait_until_complete(group, voters, 0, deadline).await {
             return None;
         }
         let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
-        // This no-op command is applied after every earlier proposal, so `index` covers them all.
+        // Commit a command that does nothing. It is applied after all earlier proposals, so the
+        // applied index read below includes every blob that they reference.
         let shard = self.replicas.shards.get(shard_of(group.id)?)?;
         shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
         let index = group.state.applied().index();

@@ -21,10 +21,12 @@ const HEADER_BYTES: usize = 64;
 pub(crate) enum BlobRequest {
     /// Stores a chunk. The response is `Stored`, `NoSpace` or `LeaseExpired`.
     Put { group: GroupId, blob: BlobId, index: u32, chunk: Bytes },
-    /// Reads a chunk. The response is `Chunk`, `NotFound`, `FileMissing` or `WrittenOff`.
+    /// Reads one chunk of a blob. The response is the `BlobResponse` variant `Chunk`, `NotFound`,
+    /// `FileMissing` or `WrittenOff`.
     Get { group: GroupId, blob: BlobId, index: u32 },
-    /// Requests a blob's root checksum. With `fetch_missing`, the replica first fetches missing
-    /// chunks from other replicas. The response is `Root`.
+    /// Requests the root checksum of a blob, which covers all its chunks. If `fetch_missing` is
+    /// set, the replica first fetches the chunks that it lacks from other replicas. The response is
+    /// `Root`.
     #[serde(rename = "Root")]
     GetRoot { group: GroupId, blob: BlobId, chunk_count: u32, fetch_missing: bool },
     /// Checks that the replica has applied its log up to `index` and has every referenced blob. The
@@ -45,13 +47,14 @@ pub(crate) enum BlobResponse {
     /// The node has too little disk space for blobs.
     #[serde(rename = "Short")]
     NoSpace,
-    /// The blob's upload lease has expired. `now_ms` is the current shard time.
+    /// The deadline for uploading the blob has passed. `now_ms` is the current time on the shard's
+    /// replicated clock.
     #[serde(rename = "Over")]
     LeaseExpired { now_ms: u64 },
     /// The requested chunk, still encrypted.
     #[serde(rename = "Piece")]
     Chunk(Bytes),
-    /// The replica does not have the chunk, and no row references the blob.
+    /// The replica does not have the chunk, and the shard has no record of the blob.
     #[serde(rename = "Missing")]
     NotFound,
     /// The replica's Raft id and the blob's root checksum. `root` is `None` if a chunk is missing.
@@ -60,8 +63,8 @@ pub(crate) enum BlobResponse {
     /// Whether the replica has every blob up to the requested log index.
     #[serde(rename = "Whole")]
     Complete(bool),
-    /// The shard still references the blob, but this replica's chunk file does not exist. Sent to
-    /// peers only with `Feature::LostBlobs`.
+    /// The shard still references the blob, but the chunk's file does not exist on this replica.
+    /// This response is sent to peers only after `Feature::LostBlobs` is enabled.
     #[serde(rename = "Absent")]
     FileMissing,
     /// The replica has no copy, and an operator has accepted the loss of the blob.

@@ -29,17 +29,20 @@ use crate::{
     raft::{raft_id, spawn_blocking},
 };
 
-/// Time allowed between starting to write a blob and committing a reference to it. This is far
-/// longer than any request takes. Uncommitted blobs are deleted afterwards.
+/// Time allowed from the start of a blob write until a log entry that references the blob is
+/// committed. This is far longer than any request takes. A blob that is not referenced by then is
+/// deleted.
 const UPLOAD_TTL: Duration = Duration::from_secs(10 * 60);
-/// Extra time to wait during a voter change when only the old or only the new voters have a
-/// majority for a chunk. The change may already be in effect without this node knowing.
+/// Extra time to wait for more replicas to store a chunk while a shard's voters are changing.
+///
+/// The wait applies when a majority of only one voter set, old or new, has the chunk. The other set
+/// may be the one that counts, because this node learns of a completed change with a delay.
 const NEW_VOTER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The reason why a chunk was not stored on a majority of the replicas.
 pub(super) enum ChunkWriteError {
-    /// The upload lease had expired in shard time. The node has recorded the shard's time, so a new
-    /// blob id will be valid.
+    /// The upload's deadline had already passed on the shard's clock. This node has corrected its
+    /// estimate of that clock, so a retry with a new blob id will be accepted.
     ClockBehind,
     /// The replicas have no disk space for blobs.
     NoSpace,
@@ -102,7 +105,8 @@ impl BlobWriter {
         }
     }
 
-    /// Generates a blob id whose upload lease lasts for `lease`, and a random encryption key.
+    /// Generates a random encryption key and an id for a new blob. The id contains the upload's
+    /// deadline, which is `lease` from now.
     pub(super) fn generate_id_and_key(
         &self,
         shard: ShardId,
@@ -135,7 +139,8 @@ impl BlobWriter {
             checksums.push(checksum);
             let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
             let acked = self.replicate_chunk(shard, request, deadline).await?;
-            // Count only the replicas that have stored every chunk so far.
+            // Keep in `stored_on` only the replicas that have stored every chunk of the blob so
+            // far.
             stored_on = Some(
                 stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked),
             );
@@ -194,13 +199,16 @@ impl BlobWriter {
     }
 }
 
-/// Whether a chunk is on a majority of the current voters and of the target voters.
+/// Which majorities have stored a blob chunk. While replicas move, a shard has two voter sets: the
+/// current voters and the voters after the move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuorumCoverage {
     None,
-    /// Only one of the two voter sets, current or target, has a majority with the chunk.
+    /// A majority of either the current voters or the planned voters has the chunk, but not a
+    /// majority of both.
     Partial,
-    /// Both the current and the target voters have a majority with the chunk.
+    /// A majority of the current voters has the chunk, and so does a majority of the planned
+    /// voters.
     Full,
 }
 

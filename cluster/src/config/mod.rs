@@ -43,18 +43,21 @@ impl InitialMember {
     }
 }
 
-/// Thresholds for writing checkpoints and snapshots.
+/// Thresholds for writing checkpoints and Raft snapshots. A checkpoint writes a group's applied
+/// changes from memory to the state store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointConfig {
     /// Maximum time between checkpoints of a Raft group that has changes.
     pub max_age: Duration,
     /// Memtable size in bytes above which a Raft group is checkpointed immediately.
     pub max_memtable_bytes: usize,
-    /// Log size in bytes that triggers a snapshot, summed over all groups since their last
-    /// snapshots.
+    /// Number of log bytes that triggers a snapshot. The count covers the entries that all groups
+    /// have appended since their last snapshots.
     ///
-    /// The log must also exceed twice the total size of those snapshots. After a snapshot, each
-    /// group keeps up to an equal share of this many bytes for followers that lag slightly.
+    /// The count must also exceed twice the total size of those snapshots.
+    ///
+    /// This value also limits the log that is kept after a snapshot for followers that lag
+    /// slightly. Each group keeps at most this value divided by the number of groups.
     pub snapshot_log_bytes: u64,
     /// Number of log entries since a group's last snapshot that triggers a new one, regardless of
     /// their size.
@@ -68,11 +71,13 @@ impl Default for CheckpointConfig {
         Self {
             // Crash recovery replays at most 30 s of the log.
             max_age: Duration::from_secs(30),
-            // With 16 shards, the memtables stay far below a node's memory budget.
+            // With 16 shards, the changes buffered in memory total about 128 MiB, which is far
+            // below a node's memory budget.
             max_memtable_bytes: 8 * 1024 * 1024,
             // Each snapshot rewrites a group's whole state, so snapshots should be rare.
             snapshot_log_bytes: 256 * 1024 * 1024,
-            // The log uses about 50 bytes of memory per entry, so this allows 10 MiB per group.
+            // Each log entry needs about 50 bytes of memory, so 200,000 entries need about 10 MiB
+            // per group.
             snapshot_entries: 200_000,
             max_snapshot_age: Duration::from_secs(60 * 60),
         }
@@ -92,7 +97,8 @@ impl Default for ScrubConfig {
     fn default() -> Self {
         Self {
             interval: Duration::from_secs(24 * 60 * 60),
-            // This rate covers 340 GiB per day and uses about 1% of a disk's bandwidth.
+            // At 4 MiB/s, the scrubber verifies 340 GiB per day and uses about 1% of a disk's
+            // bandwidth.
             bytes_per_second: 4 * 1024 * 1024,
         }
     }
@@ -148,7 +154,8 @@ pub struct Config {
     pub shards: u16,
     /// Number of replicas per shard (1, 3 or 5).
     pub replicas: u8,
-    /// Initial cluster settings. Bootstrap replaces the keys in them with random ones.
+    /// The settings with which a new cluster starts. When the cluster is bootstrapped, the secret
+    /// keys in these settings are replaced with random keys.
     pub settings: ClusterSettings,
     /// Time that a node may be unreachable before its replicas are recreated on other nodes.
     pub replace_after: Duration,
@@ -167,8 +174,8 @@ pub struct Config {
     /// Storage key rotation interval. Acknowledged messages become unreadable on this node's disk
     /// after this interval plus the time needed to re-encrypt live data.
     pub key_rotation_interval: Duration,
-    /// The time for which a forward jump of the wall clock must last to be confirmed automatically.
-    /// Only simulations change this value.
+    /// The time after which the cluster accepts a forward jump of the wall clock as correct without
+    /// an operator, if the clock has not been set back. Only simulations change this value.
     pub clock_jump_confirm_delay: Duration,
     /// Source of the process information that is shown to operators.
     pub host: Arc<dyn Host>,
@@ -230,7 +237,8 @@ impl Config {
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
-            // Keep the backoff short, because a returning follower may be needed for a quorum.
+            // Keep the replication backoff short. When an unreachable follower returns, the leader
+            // may need it for a quorum at once.
             backoff: "20ms 40ms 80ms ..160ms".to_owned(),
             ..openraft::Config::default()
         };
@@ -295,7 +303,8 @@ pub enum ConfigError {
         /// The configured number of replicas.
         replicas: u8,
     },
-    /// `replace_after` is so short that restarting nodes would be replaced.
+    /// The `replace_after` setting is too short. The cluster would move the replicas of a node that
+    /// is only restarting.
     #[error("replace-after must be at least 10s, so that restarting nodes are not replaced")]
     ReplaceAfterTooShort,
     /// The storage key rotation interval is shorter than 1 second.

@@ -22,8 +22,9 @@ use crate::{
     rpc::node_wire::{NodeRequest, NodeResponse, ProbeResult},
 };
 
-/// Number of retry rounds to wait for the metadata replica to catch up before sending a join
-/// request. This is slightly longer than a typical leader election.
+/// Number of bootstrap retries for which a node waits for its metadata replica to catch up before
+/// it sends another join request. These retries take slightly longer than a typical leader
+/// election.
 const REJOIN_AFTER_ROUNDS: u32 = 30;
 /// Timeout for one probe or join attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,8 +71,9 @@ impl Bootstrap {
                             self.membership.clear_discovered_peers();
                             return Ok(());
                         }
-                        // No leader contacts the local metadata replica, which may have been
-                        // replaced. Join again to learn the current incarnation.
+                        // The local metadata replica is not catching up, perhaps because the
+                        // cluster has replaced it. Send a join request to learn which incarnation
+                        // (generation) of the replica this node should run.
                         if rounds % REJOIN_AFTER_ROUNDS == REJOIN_AFTER_ROUNDS - 1 {
                             self.join().await?;
                         }
@@ -102,20 +104,21 @@ impl Bootstrap {
             }
             let delay = RETRY_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
             tokio::select! {
-                biased; // Prefer topology changes, so that the next round sees them.
+                biased; // Poll the topology before the timer, so that the next round sees changes.
                 changed = topology.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(delay) => {}
             }
         }
     }
 
-    /// Probes all initial members to decide whether a node with an empty disk bootstraps or joins.
+    /// Decides whether a node with an empty disk bootstraps a new cluster or joins an existing one,
+    /// by querying all initial members.
     ///
-    /// If any member reports an existing cluster, this node joins it. If all members are empty, the
-    /// one with the lowest id bootstraps the cluster.
+    /// If any member reports an existing cluster, this node joins it. If all members have empty
+    /// disks, the member with the lowest id bootstraps the cluster.
     ///
-    /// The metadata replica does not start before the probes complete. Otherwise, a member that
-    /// lost its disk would act as its former voter and could vote twice in one term.
+    /// The local metadata replica starts only after these queries. Otherwise a member that lost its
+    /// disk would reuse its old Raft id, and could vote twice in one term.
     async fn bootstrap_or_join(&self, metadata: Option<&RaftGroup>) -> Result<(), NodeFailure> {
         if !self.membership.is_initial_member() {
             return self.join().await;
@@ -127,8 +130,9 @@ impl Bootstrap {
             }
             let deadline = Instant::now() + JOIN_TIMEOUT;
             match self.metadata.call(member.id, &NodeRequest::Probe, deadline).await {
-                // Joining fails if the node has a different disk. With the same disk, it has lost
-                // only its metadata replica.
+                // The cluster already exists, so join it. If this node was admitted with a
+                // different disk, the join fails. If the disk is the same, the node has lost only
+                // its metadata replica.
                 Ok(NodeResponse::Probe(ProbeResult::CallerAdmitted | ProbeResult::Formed)) => {
                     return self.join().await;
                 }
@@ -144,7 +148,8 @@ impl Bootstrap {
             return Ok(());
         };
         let lowest = self.process.config.members.iter().map(|member| member.id).min();
-        // Check the log again, because entries may have arrived during the probes.
+        // Check again that the metadata log is empty, because entries may have arrived while the
+        // other members were queried.
         if !all_empty
             || lowest != Some(self.membership.local_id())
             || !metadata.log.is_uninitialized()
@@ -195,8 +200,8 @@ impl Bootstrap {
         }
     }
 
-    /// Sends a join request and starts the metadata replica with the incarnation that the leader
-    /// returns.
+    /// Sends a join request to the metadata leader, and then starts the local metadata replica. The
+    /// leader's response contains the incarnation (generation number) that the replica must use.
     async fn join(&self) -> Result<(), NodeFailure> {
         let config = &self.process.config;
         let request = NodeRequest::Join {
@@ -208,8 +213,8 @@ impl Bootstrap {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
             }
-            // Members admitted by older releases have no storage id on record, so accept the
-            // mismatch if a metadata log exists.
+            // Older releases did not record the id of a member's data directory, so the id cannot
+            // match. Accept the mismatch if this node has a metadata log.
             Ok(NodeResponse::Outcome(MetadataOutcome::StorageIdMismatch))
                 if self.has_metadata_log() =>
             {
@@ -227,7 +232,8 @@ impl Bootstrap {
         self.replicas.group(METADATA_GROUP).is_some_and(|metadata| !metadata.log.is_uninitialized())
     }
 
-    /// Requests this node's current metadata incarnation from the leader and starts that replica.
+    /// Asks the metadata leader which incarnation (generation) of the metadata replica this node
+    /// should run, and starts that replica.
     async fn rejoin_metadata_group(&self) {
         if let Err(failure) = self.join().await {
             self.process.fail(failure);

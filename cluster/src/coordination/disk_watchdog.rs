@@ -22,13 +22,16 @@ use crate::{
     replicas::Replicas,
 };
 
-/// The time between probes. A stall also lasts at least this long, which must exceed the leader
-/// lease (1 s): otherwise a former leader could resume its lease after its successor was elected.
+/// The time between two test syncs of the disk.
+///
+/// A disk that has stalled also counts as stalled for at least this long. The value must exceed the
+/// leader lease (1 s). Otherwise a former leader could use its old lease again after a new leader
+/// was elected.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A sync that takes this long is a stall. Overloaded disks take up to about a second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of steps into which the stall timeout is split. A pause of the whole process then uses up
-/// only one step and is not mistaken for a disk stall.
+/// Number of shorter timeouts into which `STALL_TIMEOUT` is split. If the whole process is paused,
+/// only one of them expires, so the pause is not mistaken for a disk stall.
 const TIMEOUT_STEPS: u32 = 10;
 /// The time that a status report waits for the disk. The requester waits 2 s for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -77,7 +80,8 @@ impl DiskWatchdog {
     }
 
     fn suspend(&self) {
-        // The leases must end before the heartbeat lets other nodes take over.
+        // Set the stall flag first, which ends this node's leader leases. The heartbeat makes the
+        // other nodes elect new leaders, so it must come second.
         self.health.disk.set_stalled(true);
         self.heartbeats.send();
         self.health.alarms.raise(AlarmKind::DiskStalled, None, STALL_ALARM_DETAIL);
@@ -96,17 +100,17 @@ impl DiskWatchdog {
     }
 }
 
-/// Returns whether a sync requested now is still pending after a short wait.
+/// Starts a disk sync and returns `true` if it has not finished after a short wait.
 ///
-/// Status uses this so that it does not call a disk healthy in the seconds before the watchdog's
-/// timeout expires.
+/// The cluster status uses this to report a hanging disk in the seconds before the disk watchdog
+/// detects the stall.
 pub(crate) async fn is_sync_pending(replicas: &Replicas, health: &NodeHealth) -> bool {
     health.disk.is_stalled() || timeout(REPORT_TIMEOUT, probe(replicas)).await.is_err()
 }
 
 /// Returns the disk's usage, or `None` if the file system does not report it in time.
 pub(crate) async fn disk_usage(process: &Process, health: &NodeHealth) -> Option<DiskUsage> {
-    // Each call to a hung file system would occupy another thread.
+    // Do not query a stalled disk. Each call to a hung file system would block one more thread.
     if health.disk.is_stalled() {
         return None;
     }
@@ -115,7 +119,8 @@ pub(crate) async fn disk_usage(process: &Process, health: &NodeHealth) -> Option
 }
 
 async fn probe(replicas: &Replicas) {
-    // An error is not a stall. The log reports it through its health, and `fail_safe` handles it.
+    // Ignore a write error, because this function only detects a disk that hangs. The log store
+    // reports the error in its health status, and the `fail_safe` module handles it.
     let _ = write_durably(replicas.stores.log.as_ref(), |log, done| log.probe(done)).await;
 }
 

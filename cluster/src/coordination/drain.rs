@@ -57,7 +57,8 @@ pub(crate) async fn undrain_after_restart(
         while topology.wait_for(|current| drained_boot_id(current).is_some()).await.is_ok() {
             let Some(boot_id) = drained_boot_id(&membership.topology()) else { continue };
             let command = MetadataCommand::Restarted { node: membership.local_id(), boot_id };
-            // The command is idempotent, so repeat it until the local metadata shows its effect.
+            // Ignore the result. The `Restarted` command is idempotent, and this loop repeats it
+            // until the local metadata no longer shows the node as restarting.
             metadata.propose(&command, Instant::now() + PROPOSE_TIMEOUT).await;
             tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
         }
@@ -96,8 +97,8 @@ impl Elections {
             let pending = self.transfers.lock().get(&group.id).copied();
             match leadership.leader {
                 Some(leader) if leader == self.membership.local_id() => remaining += 1,
-                // The new leader may need this node for a majority to commit the first entry of its
-                // term.
+                // Count the transfer as unfinished until the new leader is active. The new leader
+                // may need this node for a majority to commit the first entry of its term.
                 _ if pending.is_some() && !group.has_active_leader() => {
                     remaining += 1;
                     continue;
@@ -124,11 +125,12 @@ impl Elections {
         remaining
     }
 
-    /// Returns the voters that can take over the leadership: live, not draining and with enough
-    /// disk space.
+    /// Returns the other voters that can take over the leadership of `group`. Such a voter is live,
+    /// is not draining and has enough disk space.
     ///
-    /// If there are none, a draining node falls back to any live voter. A node that is only low on
-    /// space keeps the leadership, which would otherwise circulate among full nodes.
+    /// If no voter qualifies and this node is draining, returns all other live voters. If this node
+    /// is only low on disk space, returns no voters. The leadership would otherwise move endlessly
+    /// between nodes with full disks.
     fn transfer_candidates(&self, group: &RaftGroup) -> Vec<NodeId> {
         let voters = group.raft.voter_ids().map(node_of);
         let others: Vec<NodeId> =

@@ -24,7 +24,8 @@ use crate::{
 /// Delay before the first-ranked follower campaigns. By then, its peers have also detected the
 /// leader's failure.
 const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
-/// Additional campaign delay for each further rank, which avoids split votes.
+/// Time between the elections that successive followers start after a leader fails. The followers
+/// start one after another in a fixed order, which avoids split votes.
 const DELAY_PER_RANK: Duration = Duration::from_millis(150);
 /// Maximum number of campaigns before a follower falls back to Raft's election timeout.
 const MAX_CAMPAIGNS: u32 = 4;
@@ -131,10 +132,11 @@ impl Elections {
         }
     }
 
-    /// Campaigns for a leaderless group after a delay based on this node's rank.
+    /// Starts an election for a group that has no known leader. Each voter first waits for a
+    /// different delay, to avoid split votes.
     ///
-    /// A node without a known leader has voted for another candidate since the last leader. Its
-    /// vote therefore cannot violate a leader lease.
+    /// The election cannot violate a leader lease. A node that knows no leader has already voted
+    /// for another candidate since it last followed a leader.
     pub(crate) async fn campaign_if_leaderless(self: Arc<Self>, group: Arc<RaftGroup>) {
         let leadership = group.current_leadership();
         let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
@@ -212,7 +214,8 @@ impl Elections {
         {
             return;
         }
-        // `is_caught_up` also checks that the transferee is a voter.
+        // No separate check that the target node is a voter is needed, because `is_caught_up`
+        // includes it.
         if is_caught_up(group, transferee) {
             self.transfer(group, transferee, leadership.term).await;
         }
@@ -242,7 +245,8 @@ impl Elections {
                 Some(leader)
                     if leader == self.membership.local_id()
                         && leadership.term == in_flight.term => {}
-                // The transferee is still being elected or taking over.
+                // The target node of the transfer is still being elected or is not active as leader
+                // yet, so keep waiting.
                 _ if !group.has_active_leader() => continue,
                 _ => {
                     self.transfers.lock().remove(&id);
@@ -279,7 +283,8 @@ fn choose_transferee(
     let can_lead = |node: NodeId| topology.member(node).is_some_and(Member::can_lead);
     let mut eligible = placement.target.iter().filter(|replica| can_lead(replica.node));
     if can_lead(local) {
-        // Keep the leader while replicas are moving, because the leader drives the move.
+        // Do not transfer the leadership while the group's replicas are moving to other nodes,
+        // because the leader carries out the move.
         let preferred = eligible.next()?.node;
         let should_transfer = placement.is_settled() && preferred != local;
         return (should_transfer && is_ready(preferred)).then_some(preferred);

@@ -53,7 +53,8 @@ impl FailSafe {
         );
         ::metrics::gauge!(metrics::FAIL_SAFE).set(1.0);
         let groups = self.replicas.all_groups();
-        // Give up the leader leases before the heartbeat lets other nodes take over.
+        // Give up the leader leases first. The heartbeat sent below makes the other nodes elect new
+        // leaders.
         for group in &groups {
             group.retire();
         }

@@ -51,8 +51,8 @@ impl Heartbeats {
         })
     }
 
-    /// Sends all peers a heartbeat with the shards that this node leads and the peers that it
-    /// suspects.
+    /// Sends a heartbeat to all peers. It lists the shards that this node leads and the nodes that
+    /// it suspects of having failed.
     pub(crate) fn send(&self) {
         let mut led_shards = Vec::new();
         let is_disk_operational = self.health.disk.is_operational();
@@ -64,11 +64,12 @@ impl Heartbeats {
         }
         let mut suspects = self.membership.detector.lock().suspects();
         self.update_gauges(led_shards.len());
-        // A node may report itself as a suspect only if it leads no group. Peers hold an election
-        // immediately, so two leaders would otherwise be active.
+        // When a node lists itself as failed in its heartbeat, its peers elect new leaders
+        // immediately. The node may do so only if it leads no group, or two leaders would be active
+        // at once.
         let holds_no_lease = self.replicas.all_groups().iter().all(|group| !group.is_leader());
-        // Self-suspicion marks the node dead, so report low disk space through the heartbeat status
-        // instead if peers support that.
+        // Peers treat a node that lists itself as failed as dead. That is too drastic for low disk
+        // space, so use the heartbeat's status field for that case if the peers support it.
         let is_degraded = !is_disk_operational
             || (self.health.disk.is_low_on_space() && !self.reports_low_space());
         if is_degraded && holds_no_lease {

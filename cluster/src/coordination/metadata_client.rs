@@ -99,7 +99,8 @@ impl MetadataClient {
                 }
                 Ok(response) => return Ok(response),
                 Err(NodeCallError::NotSent) => {}
-                // Trying another node is safe, because all of these requests are idempotent.
+                // The node may have processed the request. Retrying on another node is still safe,
+                // because all requests to the metadata leader are idempotent.
                 Err(NodeCallError::Unknown) => last_error = NodeCallError::Unknown,
             }
             if Instant::now() >= deadline {
@@ -136,7 +137,8 @@ impl MetadataClient {
         storage_id: [u8; 16],
         token: Option<JoinToken>,
     ) -> Option<NodeResponse> {
-        // If the local metadata is stale, the state machine rejects the outdated incarnation.
+        // The local metadata may be out of date. That is safe: the metadata state machine rejects
+        // an `Admit` command that carries an outdated incarnation number for the node.
         let Some(topology) = self.membership.topology() else {
             return Some(NodeResponse::NotLeader(None));
         };
@@ -175,7 +177,7 @@ impl MetadataClient {
 pub(crate) enum NodeCallError {
     /// No node processed the request.
     NotSent,
-    /// The request may have been processed.
+    /// It is unknown whether the receiving node processed the request.
     Unknown,
 }
 

@@ -102,8 +102,8 @@ impl DiskHealth {
         (free.load(Ordering::Relaxed), total.load(Ordering::Relaxed))
     }
 
-    /// Updates the low-space flags. Returns whether the node was low on space before, and whether
-    /// it is now.
+    /// Records whether the disk is low on space, given its `free` bytes. Returns whether the disk
+    /// was low on space before this call, and whether it is now.
     pub(crate) fn update_low_space(&self, free: u64, min_free: u64) -> (bool, bool) {
         let was_low = self.is_low_on_space();
         let is_low = is_low_on_space(free, min_free, was_low);

@@ -35,13 +35,15 @@ impl NodeHealth {
         })
     }
 
-    /// Returns `true` until this node has caught up after startup. Until then its state may be
-    /// stale, so it must not permanently reject clients based on that state.
+    /// Returns `true` while this node's replicas have not yet caught up with their leaders after
+    /// startup. During that time the local data may be out of date, so the node must not use it to
+    /// reject a client permanently.
     pub(crate) fn is_catching_up(&self) -> bool {
         !*self.has_caught_up.borrow()
     }
 
-    /// Returns whether the first check and repair of a group's blobs since startup has ended.
+    /// Returns `true` if this node has checked the group's blobs, and tried to fetch the missing
+    /// ones, at least once since startup.
     pub(crate) fn has_checked_blobs(&self, group: GroupId) -> bool {
         self.checked_blobs.lock().contains(&group)
     }

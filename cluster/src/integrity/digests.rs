@@ -1,8 +1,9 @@
-//! Background comparison of state digests between running replicas.
+//! Detects diverged replicas by comparing hashes (*digests*) of their data in the background.
 //!
-//! Every checkpoint yields a digest of all rows at no extra cost. Replicas that checkpoint at the
-//! same index must get the same digest. Idle replicas all checkpoint at the last index, and busy
-//! replicas also checkpoint at agreed entries (see `ReplicaState::digest_period`).
+//! Every checkpoint computes a digest of all rows at no extra cost. Replicas that write a
+//! checkpoint at the same log index must get the same digest. Idle replicas all write a checkpoint
+//! at the last index. Busy replicas write additional checkpoints at entries that they all choose in
+//! the same way (see `ReplicaState::digest_period`).
 
 use std::sync::Arc;
 
@@ -21,11 +22,13 @@ use crate::{
 /// The result of comparing the local digests with those of the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// No digest differs, or a majority has the local digest.
+    /// The local replica's data digest matches the digests of all responding voters, or of a
+    /// majority.
     Consistent,
-    /// A digest differs, and neither side has a majority.
+    /// Another replica has a different data digest, and no majority agrees on any digest.
     Disputed,
-    /// A majority has another digest.
+    /// A majority of the voters agrees on a data digest that differs from the local replica's
+    /// digest.
     Diverged,
 }
 
@@ -56,7 +59,8 @@ async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
     let peers =
         voters.iter().map(|id| node_of(*id)).filter(|node| *node != checker.membership.local_id());
-    // While a replica is re-seeded, its node can appear under two Raft ids.
+    // Remove duplicate nodes. While a replica is re-seeded, its node can be listed as a voter under
+    // two Raft ids.
     let peers: std::collections::BTreeSet<_> = peers.collect();
     let calls = peers
         .iter()
@@ -70,7 +74,8 @@ async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     match compare_digests(&group.state.digests(), is_voter, &peer_digests, voters.len()) {
         Verdict::Consistent => {}
         Verdict::Disputed => {
-            // The alarm lasts until the next round has had time to renew it.
+            // Keep the alarm about differing replicas active long enough for the next comparison to
+            // renew it.
             let expires_at = deadline + 2 * checker.process.config.checkpoint.max_age;
             checker.disputed.lock().insert(group.id, expires_at);
         }
@@ -85,8 +90,9 @@ async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     }
 }
 
-/// Compares the local digests with the peers' digests. The newest index at which a majority of the
-/// voters agrees decides the verdict.
+/// Compares the digests (hashes of all rows) of the local replica with those of its peers. The
+/// result is decided at the newest log index for which a majority of the voters has the same
+/// digest.
 fn compare_digests(
     local: &[(u64, u128)],
     is_voter: bool,

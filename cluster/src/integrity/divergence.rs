@@ -1,8 +1,9 @@
-//! Compares a replica's history with a peer's before Raft can merge the two.
+//! Compares the entries that a replica has applied (its *history*) with those of a peer, before
+//! Raft lets the two replicas exchange entries or votes.
 //!
-//! A replica neither follows nor votes for a peer whose history conflicts with its own. It gives
-//! up its own history only if that peer is a leader with a lease, because then a majority has the
-//! other history.
+//! If the histories conflict, the replica does not follow the peer or vote for it. The replica
+//! discards its own data only if the peer is a leader with a valid lease, because a majority then
+//! has the peer's history.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,19 +21,23 @@ use crate::{
     replicas::{QuarantineReason, ReplicaRequest},
 };
 
-/// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.
+/// Time for which an alarm stays active after two replicas were found to conflict and no majority
+/// decided between them. Elections repeat the comparison every few seconds, which renews the alarm.
 const DISPUTE_TTL: Duration = Duration::from_secs(15);
 
-/// The result of comparing the local history with a peer's.
+/// The result of comparing the log entries that the local replica has applied with the entries of a
+/// peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// The peer has every entry that was applied here.
+    /// The peer has every log entry that the local replica has applied.
     Contained,
-    /// The peer's log lacks an entry that was applied here. The peer may simply be out of date.
+    /// The peer's log lacks an entry that the local replica has applied. The peer may simply be out
+    /// of date.
     Missing,
-    /// The replicas applied different entries, and no majority is known to back the peer.
+    /// The local replica and the peer have applied different entries, and it is unknown whether a
+    /// majority agrees with the peer.
     Disputed,
-    /// A majority has a history without some entries that were applied here.
+    /// The local replica has applied log entries that a majority of the group does not have.
     Diverged,
 }
 
@@ -58,8 +63,9 @@ pub(crate) async fn should_accept_rpc(
         return true;
     }
     let verdict = if is_from_leader && group.log.has_other_leader(&vote) {
-        // The histories can be identical if the group was idle. Raft would still reject this
-        // leader for the rest of the term, and the replica would never catch up.
+        // This replica has accepted a different leader for the same term. Treat that as a conflict
+        // even if both applied the same entries, as in an idle group. Raft would reject the new
+        // leader for the rest of the term, so the replica would never catch up.
         fetch_history(checker, group.id, peer, 0)
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
@@ -73,7 +79,8 @@ pub(crate) async fn should_accept_rpc(
             true
         }
         Verdict::Contained => true,
-        // Raft itself rejects a candidate with a shorter log and a leader of an older term.
+        // The peer lacks entries. Pass on a vote request, or a request from a leader of an older
+        // term, because Raft itself rejects both.
         Verdict::Missing => !is_from_leader || term < group.log.term(),
         Verdict::Disputed => {
             checker.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);
@@ -108,21 +115,24 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
     has_lease.then_some(verdict == Verdict::Diverged)
 }
 
-/// Compares the history in `log` with that of `peer`. Also returns whether the peer has a lease.
+/// Compares the applied entries recorded in `log` with the entries of `peer`. Also returns whether
+/// the peer holds a leader lease.
 async fn compare_with_peer(
     checker: &IntegrityChecker,
     group: GroupId,
     log: &GroupLog,
     peer: NodeId,
 ) -> Option<(Verdict, bool)> {
-    // The term is read second, so every entry in the history was committed in or before it.
+    // Read the term after the history of applied entries. Every entry in the history was then
+    // committed in that term or an earlier one.
     let (local, term) = (log.history(), log.term());
     let Some(last) = local.last() else { return Some((Verdict::Contained, false)) };
     let peer_history = fetch_history(checker, group, peer, last.index).await?;
     Some((compare_histories(&local, term, &peer_history), peer_history.leased_term.is_some()))
 }
 
-/// Requests the history of a peer's replica. See [`describe_replica`].
+/// Requests a summary of the log entries that a peer's replica has applied. The peer builds it with
+/// [`describe_replica`].
 async fn fetch_history(
     checker: &IntegrityChecker,
     group: GroupId,
@@ -137,7 +147,9 @@ async fn fetch_history(
     }
 }
 
-/// Returns the verdict for a peer whose history is known to conflict with the local history.
+/// Classifies a known conflict between the applied entries of the local replica and a peer. The
+/// local replica has diverged if the peer holds a leader lease. Otherwise the conflict is
+/// undecided.
 fn conflict_verdict(peer: &PeerHistory) -> Verdict {
     if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
 }
@@ -150,7 +162,8 @@ fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory
         peer.last_index < last.index || peer.term_at_index.is_some_and(|term| term != last.term)
     });
     match is_missing {
-        // Raft guarantees that a leader has all entries committed up to its term.
+        // Raft guarantees that a leader has all entries committed up to its term. This leader lacks
+        // an entry that the local replica applied, so the local replica has diverged.
         true if peer.leased_term >= Some(local_term) => Verdict::Diverged,
         true => Verdict::Missing,
         false => Verdict::Contained,

@@ -74,8 +74,8 @@ pub fn replica_digests(
     Ok(digests)
 }
 
-/// Returns `true` if all chunks of a blob exist and match their checksums, or the blob was written
-/// off.
+/// Returns `true` if all chunks of a blob exist and match their checksums. Also returns `true` if
+/// an operator has accepted the loss of the blob.
 fn is_blob_complete(
     blob_store: &dyn BlobStore,
     group: GroupId,

@@ -1,4 +1,5 @@
-//! The background task that maintains the progress counters and the alarms.
+//! The background task that detects disk rollbacks by exchanging counters with peers. It also
+//! updates the alarms for rolled-back disks and diverged replicas.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,11 +13,13 @@ use crate::{metadata::features::Feature, raft::ShardObserver};
 
 /// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two passes. This limits retries and writes to 50 per second, and delays a
-/// new connection's Raft traffic by less than one replication backoff.
+/// Minimum time between two passes of the integrity monitor. This limits its retries and disk
+/// writes to 50 per second. Raft traffic on a new connection waits for the next pass, which takes
+/// less time than one replication backoff.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Delay before a failed copy is retried. Most failures need an operator.
+/// Delay before another attempt to save a copy of a diverged replica. The delay is long because
+/// most failures need an operator to fix them.
 const COPY_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 const ROLLED_BACK_DETAIL: &str = "This node started from an older copy of its data directory. Its \
@@ -26,7 +29,8 @@ const COPYING_DETAIL: &str =
 const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no majority decides which \
     one is right. Start the nodes that are down.";
 
-/// Maintains the progress counters and the integrity alarms until the node stops.
+/// Runs the integrity monitor until the node stops. The monitor saves and exchanges the counters
+/// that detect disk rollbacks, and updates the alarms for rolled-back disks and diverged replicas.
 pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
     let mut topology = checker.membership.topology.subscribe();
     let mut writer = progress_counter::CounterWriter::default();
@@ -39,7 +43,8 @@ pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
             progress_counter::reseed_rolled_back(&checker);
             update_alarms(&checker);
             if let Err(error) = writer.save(&checker).await {
-                // The log reports its own failure, and the node then stops voting.
+                // A debug message is enough. The log store reports the disk failure itself, and the
+                // node then stops voting.
                 tracing::debug!(%error, "failed to save the progress counters");
             }
             progress_counter::report_to_peers(&checker);
@@ -55,7 +60,8 @@ pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
     checker.process.stopping.run_until_cancelled(ticks).await;
 }
 
-/// Repeats the checks with a peer that has connected, because the peer may have restarted.
+/// Repeats the checks for disk rollback and diverged replicas with a peer that has just connected,
+/// because the peer may have restarted.
 pub(crate) fn on_peer_connected(checker: &IntegrityChecker, peer: NodeId) {
     for group in checker.replicas.all_groups() {
         group.checked_leader.lock().take_if(|(leader, _)| *leader == peer);
@@ -64,10 +70,12 @@ pub(crate) fn on_peer_connected(checker: &IntegrityChecker, peer: NodeId) {
     checker.changed.notify_one();
 }
 
-/// Raises and clears the alarms of this module to match the node's state.
+/// Raises or clears the alarms for a rolled-back disk and for diverged replicas, to match the
+/// node's current state.
 pub(super) fn update_alarms(checker: &IntegrityChecker) {
     let (alarms, node) = (&checker.health.alarms, checker.membership.local_id().0);
-    // This lock also serializes concurrent updates of the alarms.
+    // Holding the `disputed` lock also prevents two tasks from updating the alarms at the same
+    // time.
     let mut disputed = checker.disputed.lock();
     match checker.gate.rolled_back.read().is_empty() {
         true => alarms.clear(AlarmKind::DiskRollback, None),
@@ -97,10 +105,11 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
     }
 }
 
-/// Copies a stopped replica, retrying until the copy is durable or the node stops.
+/// Saves a copy of a stopped, diverged replica, so that its messages can be recovered later.
+/// Retries until the copy is durable or the node stops.
 ///
-/// The caller has added `group` to `IntegrityChecker::copying`. This function removes it on
-/// success.
+/// The caller must have added `group` to `IntegrityChecker::copying`. This function removes `group`
+/// from that set on success.
 pub(crate) async fn save_copy(
     checker: &IntegrityChecker,
     observer: Arc<dyn ShardObserver>,

@@ -1,8 +1,9 @@
-//! The progress counter, by which peers notice that a node's disk was rolled back.
+//! Detects that a node's disk was rolled back to an older state, using a *progress counter*.
 //!
-//! A node increases its counter after each start, and once a second while it applies entries. It
-//! reports each value to its peers after the value is durable. A peer responds with the highest
-//! value that it has seen. If that is more than the node has on disk, the disk was rolled back.
+//! Each node stores a counter on its disk. The node increases the counter after each start, and
+//! once a second while it applies entries. It reports each value to its peers after the value is
+//! durable. A peer responds with the highest value that it has seen from that node. If the response
+//! is higher than the value on the node's disk, the disk was rolled back.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,14 +23,16 @@ use crate::{
     replicas::{QuarantineReason, ReplicaRequest},
 };
 
-/// Minimum time between two increases of a busy node's counter. Each increase costs one small log
-/// record on every node. A rollback by less than this may escape the counter.
+/// Minimum time between two increases of the counter that detects disk rollbacks. Each increase
+/// writes one small log record on every node. The counter may miss a rollback that loses less time
+/// than this.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of peers whose counters a node remembers. Each takes up to 18 bytes of a 4 KB
-/// record.
+/// Maximum number of peers for which a node stores the counter that detects disk rollbacks. Each
+/// peer takes up to 18 bytes, and all must fit in one 4 KB log record.
 const MAX_PEERS: usize = 220;
 
-/// Remembers a peer's counter, and returns the highest value seen from that disk.
+/// Stores the counter that a peer reported for detecting disk rollbacks. Returns the highest value
+/// that this node has seen from the peer's current disk.
 pub(super) fn record_peer_counter(
     checker: &IntegrityChecker,
     peer: NodeId,
@@ -47,7 +50,8 @@ pub(super) fn record_peer_counter(
     highest.max(counter)
 }
 
-/// Reports the counter to each connected peer that has not confirmed its current value.
+/// Sends this node's counter for detecting disk rollbacks to each connected peer that has not
+/// confirmed the current value yet.
 pub(super) fn report_to_peers(checker: &Arc<IntegrityChecker>) {
     for (peer, _) in checker.membership.peers() {
         if supports_progress_counters(checker.membership.network.as_ref(), peer) != Some(true) {
@@ -55,7 +59,8 @@ pub(super) fn report_to_peers(checker: &Arc<IntegrityChecker>) {
         }
         let is_checked = checker.gate.checked_by.read().contains(&peer);
         let mut counters = checker.counters.lock();
-        // Progress since the start must not hide a rollback from a peer that connects later.
+        // In the first report to a peer, send the counter that was on disk at startup. The counter
+        // has increased since then, and the higher value could hide a disk rollback from the peer.
         let counter = if is_checked { counters.local.counter } else { counters.at_start };
         if counters.reported.get(&peer) != Some(&counter) && counters.reporting.insert(peer) {
             tokio::spawn(report_to_peer(Arc::clone(checker), peer, counter));
@@ -83,11 +88,12 @@ async fn report_to_peer(checker: Arc<IntegrityChecker>, peer: NodeId, counter: u
     checker.changed.notify_one();
 }
 
-/// Marks the replicas on this disk as rolled back, which blocks their Raft RPCs.
+/// Marks this node's replicas as rolled back to an older disk state, which blocks their Raft RPCs.
 ///
-/// A replica is exempt if it has already voted or appended since startup, with peers that could not
-/// know of the rollback. It may be part of the only majority that has newly accepted messages. Any
-/// conflict is then detected on the replica that returns with the older history.
+/// A replica is not marked if it has already voted or appended entries since startup, together with
+/// peers that could not know of the rollback. That replica may belong to the only majority that has
+/// the newly accepted messages. If another replica later returns with conflicting older entries,
+/// that other replica detects the conflict.
 fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
     ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
     let log = checker.replicas.stores.log.as_ref();
@@ -98,14 +104,15 @@ fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
             checker.gate.rolled_back.write().insert(group, incarnation);
         }
     }
-    // Peers remember counters only in a cluster that has activated the feature.
+    // A peer remembered this node's counter, which happens only after `Feature::RollbackDetection`
+    // is enabled. Enable the checks even if the rolled-back metadata does not show the feature.
     checker.enable();
     let mut counters = checker.counters.lock();
     counters.floor = counters.floor.max(highest);
 }
 
-/// Requests a re-seed of each rolled-back replica, and clears the mark of replicas whose data has
-/// been dropped.
+/// Requests a re-seed of each replica that is marked as rolled back. Removes the mark from replicas
+/// whose data has already been deleted.
 pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
     let rolled_back = checker.gate.rolled_back.read().clone();
     for (id, incarnation) in rolled_back {
@@ -134,7 +141,8 @@ pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
     }
 }
 
-/// Returns whether the other voters are too few to re-seed this replica.
+/// Returns `true` if the group has no majority without this replica, so that the replica cannot be
+/// re-seeded.
 fn is_required_for_quorum(group: &RaftGroup) -> bool {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
     voters.len() <= 2 && voters.contains(group.raft.node_id())
@@ -144,23 +152,26 @@ fn stored_incarnation(log: &dyn LogStore, group: GroupId) -> Option<u32> {
     GroupLog::stored_incarnation(log, group).ok().flatten()
 }
 
-/// Increases and saves the counters. The monitor task owns the only instance.
+/// Increases and saves the counters that detect disk rollbacks. The integrity monitor task owns the
+/// only instance.
 #[derive(Debug, Default)]
 pub(super) struct CounterWriter {
-    /// The sum of the applied indexes at the last increase.
+    /// The sum of the local replicas' applied log indexes when this node's counter was last
+    /// increased.
     applied: u64,
     advanced_at: Option<Instant>,
 }
 
 impl CounterWriter {
-    /// Saves this node's counter if an increase is due, and the peers' counters if they changed.
+    /// Saves the counters that detect disk rollbacks. This node's counter is increased first if
+    /// that is due. The peers' counters are written only if they have changed.
     pub(super) async fn save(&mut self, checker: &IntegrityChecker) -> Result<(), Error> {
         let log = checker.replicas.stores.log.as_ref();
         if !checker.is_enabled() {
             return Ok(());
         }
-        // Read the floor before the set of rolled-back replicas, so that a new floor is never saved
-        // without them.
+        // Call `next_counter` before reading `rolled_back`. After a rollback, the raised counter
+        // must never be saved without the list of rolled-back replicas.
         let counter = self.next_counter(checker);
         let own = LocalRecord { counter, rolled_back: checker.gate.rolled_back.read().clone() };
         if own != checker.counters.lock().local {
@@ -196,9 +207,10 @@ impl CounterWriter {
         let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
         if is_due && applied != self.applied {
             *self = Self { applied, advanced_at: Some(Instant::now()) };
-            // Follow the wall clock, so that a rolled-back node that kept working in a majority
-            // overtakes the counter values that it lost. Otherwise its next restart would remove it
-            // from that majority.
+            // Keep the counter at least as high as the wall clock. A rolled-back node that
+            // continued to work in a majority then soon exceeds the counter values that it lost.
+            // Otherwise its next restart would look like a new rollback and remove the node from
+            // that majority.
             return current.saturating_add(1).max(checker.process.env.clock.wall_ms());
         }
         current.saturating_add(u64::from(is_start))
@@ -210,7 +222,8 @@ async fn replace_record(
     group: GroupId,
     record: &(impl Serialize + Sync),
 ) -> Result<(), Error> {
-    // A corrupt log group accepts no writes until it is dropped.
+    // The log store rejects writes to a group with corrupt records, so delete the group before
+    // writing the new record.
     if log.corruption(group).is_some() {
         write_durably(log, |log, done| log.drop_group(group, done)).await?;
     }

@@ -1,8 +1,10 @@
-//! Quarantined copies of diverged replicas.
+//! Saves a copy of a replica that has diverged from the majority, before the replica is re-seeded.
+//! An operator can later recover messages from this *quarantined copy*.
 //!
-//! A copy is a reserved group in the node's log and blob store, so it is durable, encrypted and
-//! scrubbed like other data. Each log entry holds a page of rows. The group's vote holds the
-//! [`CopyHeader`]. The header is written last, so a group without one is an unfinished copy.
+//! The copy is stored under a reserved group id in the node's log store and blob store. It is
+//! therefore durable, encrypted and scrubbed like other data. Each log entry of that group holds
+//! one page of rows. The [`CopyHeader`] is stored in place of the group's Raft vote. The header is
+//! written last, so a copy without a header is unfinished.
 
 use std::{io, sync::Arc};
 
@@ -24,13 +26,14 @@ use crate::{
     watch,
 };
 
-/// Size at which a page is written. Each page costs one sync of the shared log, which the page
-/// delays by about a millisecond.
+/// Size in bytes of one page of rows in the saved copy of a diverged replica. Writing a page takes
+/// one sync of the log that all groups share, and makes that sync about a millisecond slower.
 const PAGE_BYTES: usize = 256 * 1024;
 /// Rows per scan. A row has at most 64 KiB, so a scan returns at most 1 MiB.
 const SCAN_ROWS: usize = 16;
 
-/// One page of a quarantined copy: keys and values in ascending key order.
+/// One page of rows in the saved copy of a diverged replica: keys and values in ascending key
+/// order.
 pub(super) type Page = Vec<(Bytes, Bytes)>;
 
 /// The header of a complete quarantined copy.
@@ -38,23 +41,28 @@ pub(super) type Page = Vec<(Bytes, Bytes)>;
 pub(super) struct CopyHeader {
     /// The group of the diverged replica.
     pub(super) group: GroupId,
-    /// The incarnation of the diverged replica.
+    /// The incarnation of the diverged replica, a number that increases each time the replica is
+    /// re-seeded.
     pub(super) incarnation: u32,
-    /// The number of messages that were waiting in the replica.
+    /// The number of messages that were waiting in the diverged replica's mailboxes when it was
+    /// copied.
     pub(super) messages: u64,
-    /// The number of pages. They have the log indexes 1 to `pages`.
+    /// The number of pages of rows in the copy. Each page is one log entry, at the indexes 1 to
+    /// `pages`.
     pub(super) pages: u64,
-    /// The number of leading pages whose messages have all been salvaged.
+    /// The number of pages, counted from the start of the copy, whose messages have all been
+    /// recovered into the cluster.
     pub(super) salvaged_pages: u64,
 }
 
-/// Lists the complete copies and their log groups.
+/// Lists the complete saved copies of diverged replicas, each with the id of the log group that
+/// stores it.
 pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
     let groups = log.groups().into_iter().filter(|group| QUARANTINE_GROUPS.contains(&group.0));
     groups.filter_map(|group| Some((group, read_record(log, group)?))).collect()
 }
 
-/// Reads one page of a copy.
+/// Reads one page of rows from the saved copy of a diverged replica.
 pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
     let entries = log.read(copy, page..page + 1, 1).await.map_err(io::Error::other)?;
     let entry = entries
@@ -73,7 +81,8 @@ pub(super) async fn copy_replica(
     let _exclusive = checker.quarantine_lock.lock().await;
     let log = checker.replicas.stores.log.as_ref();
     let copies = list(log);
-    // The node may have restarted between copying the replica and dropping it.
+    // A copy may already exist, if the node restarted after copying the replica but before deleting
+    // the replica's data.
     if copies.iter().any(|(_, header)| (header.group, header.incarnation) == (group, incarnation)) {
         return Ok(());
     }
@@ -83,7 +92,8 @@ pub(super) async fn copy_replica(
     let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
     let target =
         free.ok_or_else(|| io::Error::other("too many quarantined copies: discard the old ones"))?;
-    // Remove the remains of an unfinished copy.
+    // An interrupted attempt may have left a partial copy under this group id, so delete any data
+    // there.
     checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
 
     let state = replay_log(checker, observer, group).await?;
@@ -111,10 +121,11 @@ pub(super) async fn copy_replica(
     write_record(log, target, &header).await.map_err(io::Error::other)
 }
 
-/// Applies the replica's whole log to its rows, in memory only.
+/// Applies a stopped replica's whole log to its rows, in memory only.
 ///
-/// The replica does not know exactly which of its last entries were committed, so all of them
-/// count. At worst, a message is salvaged whose sender never received a response.
+/// The replica does not know exactly which of its last entries were committed, so this function
+/// applies all of them. In the worst case, an operator later recovers a message that the cluster
+/// never confirmed to its sender.
 async fn replay_log(
     checker: &IntegrityChecker,
     observer: Arc<dyn ShardObserver>,
@@ -149,7 +160,8 @@ async fn replay_log(
             replica_state.apply(entry, Proposer::Remote)?;
         }
     }
-    // Freezing turns the state machine's caches into rows. The frozen layer is never committed.
+    // Call `freeze` only to make the state machine write its cached changes to the in-memory rows.
+    // The returned checkpoint is dropped and never written to disk.
     drop(replica_state.freeze().map_err(io::Error::other)?);
     Ok(state)
 }
@@ -170,7 +182,8 @@ fn copy_blobs(blobs: &dyn BlobStore, from: GroupId, to: GroupId) -> Result<(), E
     let mut chunks = Vec::new();
     blobs.for_each_chunk(from, &mut |blob, index| chunks.push((blob, index)))?;
     for (blob, index) in chunks {
-        // Salvage reports the message of an unreadable chunk as rejected.
+        // Skip a chunk that cannot be read. When an operator salvages the copy, the chunk's message
+        // is reported as rejected.
         if let Some(chunk) = blobs.get(from, blob, index) {
             blobs.put(to, blob, index, &chunk)?;
         }

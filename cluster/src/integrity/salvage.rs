@@ -1,4 +1,5 @@
-//! Replays the messages in quarantined copies into the cluster, and discards the copies.
+//! Recovers messages from the saved copies of diverged replicas by storing them in the cluster
+//! again. Also deletes those copies when an operator requests it.
 
 use std::{error::Error, sync::Arc};
 
@@ -55,7 +56,8 @@ impl Salvager {
         })
     }
 
-    /// Performs `action` on the copies of `node`, which may be this node.
+    /// Makes `node` recover the messages in its saved copies of diverged replicas, or delete the
+    /// copies, as `action` specifies. `node` may be this node.
     pub(crate) async fn salvage(
         &self,
 
@@ -85,7 +87,8 @@ impl Salvager {
         result.map_err(|reason| AdminError::SalvageFailed { node, reason: reason.into() })
     }
 
-    /// Performs `action` on this node's copies. An error is a message for the operator.
+    /// Recovers the messages in this node's saved copies of diverged replicas, or deletes the
+    /// copies, as `action` specifies. On failure, returns a message for the operator.
     pub(super) async fn salvage_local(
         &self,
 
@@ -99,8 +102,8 @@ impl Salvager {
         let copies = quarantine::list(self.replicas.stores.log.as_ref());
         let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
         if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
-            return Err("a copy has messages that were not salvaged. Salvage them first, or add \
-                    --yes-lose-data to delete them"
+            return Err("a saved copy of a diverged replica has messages that were not salvaged. \
+                 Salvage them first, or add --yes-lose-data to delete them"
                 .to_owned());
         }
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
@@ -134,7 +137,8 @@ impl Salvager {
                     self.replay_message(id, message, report, deadline).await?;
                 }
             }
-            // The next run starts at the first page that has a rejected message.
+            // Record progress only while no message has been rejected. The next salvage command
+            // then starts at the first page that has a rejected message.
             if report.rejected == rejected_before {
                 copy.salvaged_pages = page;
                 write_record(log, id, &copy).await?;

@@ -1,4 +1,5 @@
-//! The state of a node's integrity checks, and the part of it that the log stores.
+//! The state that a node needs to detect disk rollbacks and diverged replicas. Part of this state
+//! is saved in the log store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,60 +24,71 @@ use crate::{
     replicas::Replicas,
 };
 
-/// This node's progress counter record, stored under [`LOCAL_COUNTER_GROUP`].
+/// This node's counter for detecting disk rollbacks, and its list of rolled-back replicas. Stored
+/// under [`LOCAL_COUNTER_GROUP`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LocalRecord {
     pub(super) counter: u64,
-    /// The persisted copy of [`RollbackGate::rolled_back`].
+    /// The local replicas that were rolled back to an older disk state. This is the saved copy of
+    /// [`RollbackGate::rolled_back`].
     pub(super) rolled_back: BTreeMap<GroupId, u32>,
 }
 
-/// Each peer's storage id and the highest progress counter seen from it. Stored under
-/// [`PEER_COUNTERS_GROUP`].
+/// For each peer, the id of its data directory and the highest counter value that it has reported
+/// for detecting disk rollbacks. Stored under [`PEER_COUNTERS_GROUP`].
 pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
 
-/// This node's progress counter and those of its peers.
+/// The counters of this node and its peers that reveal a disk rollback. Each node increases its own
+/// counter as it applies log entries.
 #[derive(Debug, Default)]
 pub(super) struct ProgressCounters {
-    /// The counter that the disk held when the process started.
+    /// The value of this node's rollback detection counter that was on disk when the process
+    /// started.
     pub(super) at_start: u64,
-    /// This node's counter record, as last saved to disk.
+    /// This node's rollback detection counter and list of rolled-back replicas, as last saved to
+    /// disk.
     pub(super) local: LocalRecord,
-    /// The highest counter value with which a peer has proved a rollback. The local counter
-    /// continues above this value.
+    /// The highest value of this node's counter that a peer remembered when a disk rollback was
+    /// detected. This node continues to count from that value.
     pub(super) floor: u64,
     pub(super) peers: PeerRecord,
     /// Whether `peers` has changed since it was last saved.
     pub(super) are_peers_dirty: bool,
-    /// The counter that each peer has last confirmed.
+    /// For each peer, the last value of this node's rollback detection counter that the peer has
+    /// confirmed.
     pub(super) reported: BTreeMap<NodeId, u64>,
-    /// The peers to which a report is in flight.
+    /// The peers to which this node has sent its rollback detection counter, and that have not
+    /// responded yet.
     pub(super) reporting: BTreeSet<NodeId>,
 }
 
-/// The inputs and the state of a node's integrity checks.
+/// The components and the state that a node uses to detect disk rollbacks and diverged replicas.
 pub(crate) struct IntegrityChecker {
     pub(super) process: Arc<Process>,
     pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) health: Arc<NodeHealth>,
-    /// Whether counters and histories are written to disk. Release 0.2.0 cannot read them.
+    /// Whether the node writes the records for rollback detection to disk: its counters and the
+    /// summaries of applied entries. Release 0.2.0 cannot read these records.
     pub(crate) is_enabled: Arc<AtomicBool>,
-    /// The groups whose diverged replica is being copied. Their data must not be dropped yet.
+    /// The groups whose local replica has diverged and is being saved as a copy. The replica's data
+    /// must not be deleted until the copy is complete.
     pub(crate) copying: Mutex<BTreeSet<GroupId>>,
     pub(super) gate: Arc<RollbackGate>,
     pub(super) counters: Mutex<ProgressCounters>,
-    /// The groups whose replica differs from a peer's while no majority decides which is right,
-    /// and when each observation expires.
+    /// The groups whose local replica differs from a peer's replica, with no majority to decide
+    /// which is correct. Each value is the time at which the group's alarm expires.
     pub(super) disputed: Mutex<BTreeMap<GroupId, Instant>>,
-    /// Held while a quarantined copy is written, replayed or discarded.
+    /// Lock that is held while a copy of a diverged replica is saved, deleted, or used to recover
+    /// messages.
     pub(super) quarantine_lock: tokio::sync::Mutex<()>,
-    /// Wakes the monitor task.
+    /// Wakes the background task that exchanges the rollback detection counters and updates the
+    /// alarms.
     pub(super) changed: Notify,
 }
 
 impl IntegrityChecker {
-    /// Loads the counters from the log.
+    /// Creates the checker, and loads the counters that detect disk rollbacks from the log store.
     pub(crate) fn load(
         process: &Arc<Process>,
         membership: &Arc<Membership>,
@@ -127,7 +139,8 @@ impl IntegrityChecker {
     }
 }
 
-/// Deletes the counters of a stopped node. The operator has accepted its disk as it is.
+/// Deletes a stopped node's counters for detecting disk rollbacks. Called when an operator has
+/// accepted the current contents of the node's disk.
 pub(crate) async fn clear_counters(log: &dyn LogStore) -> Result<(), Error> {
     for group in [LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP] {
         if log.groups().contains(&group) {
@@ -137,7 +150,8 @@ pub(crate) async fn clear_counters(log: &dyn LogStore) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the record that is stored as the vote of a reserved log group.
+/// Reads a record that `write_record` saved in the log store. Such records are stored in place of
+/// the Raft vote of a reserved group id.
 pub(super) fn read_record<T: DeserializeOwned>(log: &dyn LogStore, group: GroupId) -> Option<T> {
     rmp_serde::from_slice(&log.group(group).vote?).ok()
 }

@@ -1,4 +1,5 @@
-//! Requests and responses of the integrity checks: a version byte, then positional MessagePack.
+//! Messages between nodes for detecting disk rollbacks and diverged replicas. Each message is a
+//! version byte followed by MessagePack without field names.
 
 use std::time::Duration;
 
@@ -16,30 +17,37 @@ use crate::{
 
 /// Version of the integrity RPC format.
 const VERSION: u8 = 1;
-/// Timeout of a check. The peer responds from memory, or after reading one log entry.
+/// Timeout for a request that checks for a disk rollback or a diverged replica. The peer responds
+/// from memory, or after reading one log entry.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An integrity request to a peer.
+/// A request to a peer that detects a disk rollback or a diverged replica, or recovers messages
+/// from such a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IntegrityRequest {
-    /// Reports the sender's progress counter.
+    /// Reports the sender's progress counter. A value lower than one reported earlier means that
+    /// the sender's disk was rolled back.
     Counter {
-        /// The first 4 bytes of the sender's storage id. A new disk starts a new counter.
+        /// The first 4 bytes of the id of the sender's data directory. If this id changes, the peer
+        /// tracks the counter from the start again.
         storage_id: u32,
         counter: u64,
     },
-    /// Requests a replica's history. `index` is the last index that the sender has applied.
+    /// Requests a summary of the log entries that the peer's replica of `group` has applied.
+    /// `index` is the last log index that the sender has applied.
     History { group: GroupId, index: u64 },
     /// Requests the digests of a replica's latest checkpoints.
     Digests { group: GroupId },
-    /// Makes the peer replay or discard its quarantined copies.
+    /// Makes the peer recover the messages in its saved copies of diverged replicas, or delete the
+    /// copies.
     Salvage(SalvageAction),
 }
 
 /// The response to the [`IntegrityRequest`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IntegrityResponse {
-    /// The highest counter that the peer has seen from the sender's disk.
+    /// The highest progress counter that the requesting node has reported for its current disk. The
+    /// requesting node uses it to detect a disk rollback.
     Counter(u64),
     History(PeerHistory),
     /// Pairs of applied index and digest, oldest first.
@@ -47,16 +55,18 @@ pub(super) enum IntegrityResponse {
     Salvage(Result<SalvageReport, String>),
 }
 
-/// The state of a peer's replica that is needed to compare histories.
+/// Information about a peer's replica that shows whether it has applied the same log entries as the
+/// local replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerHistory {
-    /// The entries that the replica has applied.
+    /// A compact summary of the log entries that the peer's replica has applied.
     pub(super) history: AppliedHistory,
     /// The term in which the replica leads and holds a lease from a majority.
     pub(super) leased_term: Option<u64>,
     /// The last index in the replica's log.
     pub(super) last_index: u64,
-    /// The term of the entry at the requested index, if that entry is not applied yet.
+    /// The term of the peer's log entry at the index given in the request. `None` if the peer has
+    /// already applied that entry or does not have it.
     pub(super) term_at_index: Option<u64>,
 }
 

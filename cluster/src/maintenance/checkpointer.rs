@@ -15,8 +15,11 @@ use crate::{health::NodeHealth, metrics, process::Process, raft::RaftGroup, repl
 /// Interval between checks for due checkpoints. A shard at full load fills its memtable in seconds.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum log size as a multiple of the state size. This spreads the cost of a full snapshot over
-/// that much log. A long log does not slow startup much, because only its tail is read in full.
+/// How large the log may grow before a snapshot is written, as a multiple of the size of the stored
+/// state.
+///
+/// A snapshot rewrites the whole state, so it is only worth its cost after that much log. A long
+/// log does not slow startup much, because only its end is read in full.
 const MAX_LOG_TO_STATE_RATIO: u64 = 2;
 
 /// Messages for the checkpointer actor.
@@ -25,7 +28,8 @@ pub(crate) enum CheckpointerMessage {
     Tick,
 }
 
-/// Actor that writes checkpoints and snapshots. The node actor supervises it.
+/// Actor that writes checkpoints (applied changes saved to the state store) and Raft snapshots. It
+/// is supervised by `NodeActor`.
 pub(crate) struct CheckpointerActor;
 
 /// The time and log position of a group's last checkpoint, snapshot and compaction.
@@ -33,10 +37,12 @@ struct GroupProgress {
     checkpoint_at: Instant,
     snapshot_index: u64,
     snapshot_at: Instant,
-    /// Total bytes appended to the log at the time of the last snapshot.
+    /// The number of bytes that had been appended to the group's log when its last snapshot was
+    /// written.
     snapshot_log_bytes: u64,
-    /// Log bytes that no snapshot covered at startup. Counting them prevents repeated restarts from
-    /// growing the log without bound.
+    /// The size of the log entries that were newer than the group's snapshot at startup. These
+    /// bytes count toward the next snapshot. Otherwise the log of a node that restarts often could
+    /// grow without limit.
     startup_log_bytes: u64,
     /// Last log index of the snapshot that was used for the latest log compaction.
     compacted_index: u64,
@@ -146,8 +152,8 @@ impl CheckpointerState {
         let now = Instant::now();
         let index = group.state.applied().index();
         let config = self.process.config.checkpoint.clone();
-        // Checkpoint a new replica immediately. Until then the log is the only evidence that the
-        // replica exists, so losing the log would go undetected.
+        // Write the first checkpoint of a new replica immediately. Until a checkpoint exists, only
+        // the log shows that the replica exists, so a loss of the log could not be detected.
         let is_first = group.state.store().durable_applied().is_none() && index > 0;
         let progress = self.progress(group);
         let is_large = group.state.store().memtable_bytes() > config.max_memtable_bytes;
@@ -171,11 +177,11 @@ impl CheckpointerState {
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(seconds);
     }
 
-    /// Selects the next group to snapshot, if any is due.
+    /// Returns the group that should write a snapshot next, if any.
     ///
-    /// A group is due if its snapshot is old or it has many new entries. If the combined log is too
-    /// large, the group with the largest share is selected. Writing one snapshot at a time leaves
-    /// disk bandwidth for the log.
+    /// A group needs a snapshot if its last one is old, or if it has many new log entries. If the
+    /// logs of all groups together are too large, the group whose log has grown most is selected.
+    /// Only one snapshot is written at a time, to leave disk bandwidth for the log.
     fn next_snapshot_group<'a>(
         &mut self,
         groups: &'a [Arc<RaftGroup>],

@@ -1,10 +1,13 @@
-//! Periodic storage key rotation.
+//! Periodically replaces the keys that encrypt this node's stored data.
 //!
-//! At the end of each key epoch, the actor creates a new key, re-encrypts live data and destroys
+//! At the end of each rotation interval (a *key epoch*), the actor creates a new key and *retires*
 //! the old keys. This makes acknowledged messages unreadable on disk (ADR 3).
 //!
-//! Retirement first removes acknowledged messages from snapshots, the log and the state store. It
-//! then re-encrypts the remaining data and finally destroys the old keys.
+//! Retiring the old keys takes three steps:
+//!
+//! 1. Remove acknowledged messages from the snapshots, the log and the state store.
+//! 2. Re-encrypt the remaining data with the new key.
+//! 3. Destroy the old keys.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,12 +23,14 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Number of rotation checks per key epoch. The resulting interval is clamped to the bounds below.
+/// Number of times per key rotation interval that the actor checks whether the storage key must be
+/// rotated. The time between checks stays within `MIN_TICK_INTERVAL` and `MAX_TICK_INTERVAL`.
 const TICKS_PER_EPOCH: u32 = 50;
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time that key retirement waits for shards to open after startup. Only open shards can
-/// drop acknowledged messages instead of re-encrypting them.
+/// Maximum time to wait after startup for the shards to open before old storage keys are retired.
+/// An open shard can delete its acknowledged messages. In other shards, those messages would be
+/// re-encrypted with the new key.
 const SHARD_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of groups that write a snapshot concurrently. The limit leaves disk bandwidth for
@@ -33,20 +38,22 @@ const SHARD_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONCURRENT_SNAPSHOTS: usize = 2;
 /// Interval for triggering a snapshot or purge again after Raft has postponed it.
 const TRIGGER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Polling interval while waiting for a snapshot, a purge or the log writer.
+/// Interval at which the retirement of old storage keys checks whether a snapshot, a log purge or
+/// the log writer has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Lower bound of the timeout for snapshots and purges, which is otherwise half the key rotation
-/// interval.
+/// Minimum time that the retirement of old storage keys waits for snapshots and log purges. The
+/// wait is half the key rotation interval if that is longer.
 const MIN_PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PURGE_TIMEOUT_EPOCH_DIVISOR: u32 = 2;
 /// Delay after a re-encryption step, as a multiple of the time that the step took.
 const THROTTLE_FACTOR: u32 = 3;
-/// Minimum delay between retirement steps, so that other tasks can run.
+/// Minimum delay between two steps of retiring old storage keys, so that other tasks can run.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// Messages for the key rotation actor.
+/// Messages for the actor that rotates the storage encryption keys.
 pub(crate) enum KeyRotationMessage {
-    /// Rotates the keys if due, or continues a retirement.
+    /// Creates a new storage key if a rotation is due, and runs the next step of retiring the old
+    /// keys.
     Tick,
 }
 
@@ -63,8 +70,8 @@ pub(crate) struct KeyRotationState {
     retirement: Option<KeyRetirement>,
 }
 
-/// Age of the current key epoch. The wall clock is used only for the time before this process
-/// started.
+/// The age of the current storage key. The age at process start comes from the wall clock, and the
+/// time since then comes from the monotonic clock.
 struct EpochAge {
     since: Instant,
     initial_age: Duration,
@@ -106,8 +113,8 @@ impl KeyRotationState {
         let keys = replicas.stores.keys.clone();
         let (since, now_ms) = (Instant::now(), process.env.clock.wall_ms());
         let epoch_start_ms = keys.status().map_or(now_ms, |status| status.epoch_start_ms);
-        // If the wall clock was set back, the age starts at 0. The epoch then lasts longer but
-        // still ends.
+        // If the wall clock was set back, the storage key's age starts at 0. The key is then
+        // rotated later than planned, but it is still rotated.
         let initial_age = Duration::from_millis(now_ms.saturating_sub(epoch_start_ms));
         let epoch = EpochAge { since, initial_age };
         Self {
@@ -121,7 +128,8 @@ impl KeyRotationState {
         }
     }
 
-    /// Rotates the keys if due and runs one retirement step. Returns the delay until the next tick.
+    /// Creates a new storage key if a rotation is due, and runs one step of retiring the old keys.
+    /// Returns the delay until the next call.
     async fn tick(&mut self) -> Duration {
         let epoch_length = self.process.config.key_rotation_interval;
         let delay = (epoch_length / TICKS_PER_EPOCH).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
@@ -142,7 +150,8 @@ impl KeyRotationState {
                 return MAX_TICK_INTERVAL;
             }
             self.epoch = EpochAge { since: Instant::now(), initial_age: Duration::ZERO };
-            // Restart any retirement in progress, because its purge targets predate this rotation.
+            // Start retiring the old keys from the beginning. A retirement that was already in
+            // progress would not purge the log entries written up to this rotation.
             self.retirement = None;
         }
         let replicas = &self.replicas;
@@ -167,25 +176,28 @@ impl KeyRotationState {
         }
     }
 
-    /// Returns `true` if the shards are open or the wait for them has timed out.
+    /// Returns `true` if key rotation may run. That is the case once this node's shards are open,
+    /// or once `SHARD_OPEN_TIMEOUT` has passed.
     fn should_proceed(&self) -> bool {
         self.replicas.has_opened_shards(&self.membership)
             || self.started_at.elapsed() > SHARD_OPEN_TIMEOUT
     }
 }
 
-/// State of a key retirement in progress.
+/// The progress of retiring old storage keys, which re-encrypts the data that uses them and then
+/// destroys them.
 struct KeyRetirement {
     started_at: Instant,
     stage: Stage,
 }
 
-/// The result of one key retirement step.
+/// The result of one step of retiring the old storage keys.
 #[derive(Debug)]
 enum RetirementStep {
-    /// The next step should run after this delay.
+    /// The old storage keys are not destroyed yet. The next step of retiring them should run after
+    /// this delay.
     ContinueAfter(Duration),
-    /// The old keys are destroyed. Contains the total duration of the retirement.
+    /// The old storage keys are destroyed. Contains the total time that it took to retire them.
     Complete(Duration),
 }
 
@@ -195,11 +207,13 @@ enum Stage {
     Reencrypting,
 }
 
-/// A group whose log is to be purged.
+/// A Raft group whose old log entries must be purged before the old storage keys are destroyed.
 struct PendingPurge {
-    /// Log index to purge up to: the group's applied index when the keys were rotated.
+    /// The last log index to purge. It is the index that the group had applied when the storage
+    /// keys were rotated.
     up_to: u64,
-    /// The action last triggered in Raft, and the time of the trigger.
+    /// Whether a snapshot or a log purge was last requested from Raft, and the time of that
+    /// request.
     last_trigger: Option<(Trigger, Instant)>,
 }
 
@@ -210,7 +224,8 @@ enum Trigger {
 }
 
 impl KeyRetirement {
-    /// Starts a retirement that purges each group's log up to its current applied index.
+    /// Starts retiring the old storage keys. The first stage purges each group's log up to the
+    /// index that the group has applied now.
     fn new(replicas: &Replicas) -> KeyRetirement {
         let purge = |group: Arc<RaftGroup>| {
             let up_to = group.state.applied().log_id?.index;
@@ -220,7 +235,7 @@ impl KeyRetirement {
         KeyRetirement { started_at: Instant::now(), stage: Stage::Purging(groups) }
     }
 
-    /// Runs the next step of the retirement.
+    /// Runs the next step of retiring the old storage keys.
     async fn step(
         &mut self,
         replicas: &Replicas,
@@ -277,8 +292,8 @@ fn throttle(started: Instant) -> RetirementStep {
     RetirementStep::ContinueAfter((started.elapsed() * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
 }
 
-/// Triggers the next snapshot or log purge for each group, and removes finished groups from
-/// `groups`.
+/// Removes the log entries that were written with the old storage keys. Requests a snapshot or a
+/// log purge from each group in `groups`, and removes the groups whose log has been purged.
 async fn purge_groups(replicas: &Replicas, groups: &mut BTreeMap<GroupId, PendingPurge>) {
     let mut snapshots = 0;
     let mut done = Vec::new();

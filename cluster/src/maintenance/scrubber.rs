@@ -23,33 +23,37 @@ use crate::{
 
 /// Interval for checking whether log corruption was reported or a scrub pass is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before the first scrub pass, which lets the node finish starting. Startup itself verifies
-/// only the most recently written data.
+/// Delay before the scrubber first verifies all stored data, which lets the node finish starting.
+/// During startup, only the most recently written data is verified.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 /// Bytes of log or snapshot to read per step. This is a multiple of the block size and takes a few
 /// milliseconds.
 const STEP_BYTES: usize = 256 * 1024;
-/// Rows to read per step, at most 4 MiB in total. A step blocks the group's checkpoints.
+/// Number of rows that the scrubber verifies in one step, at most 4 MiB in total. The number is
+/// small because the group cannot write a checkpoint during a step.
 const STEP_ROWS: usize = 64;
-/// Delay after a scrub step, as a multiple of the step's duration.
+/// Delay after each step of the scrubber, as a multiple of the time that the step took.
 ///
-/// This limits scrubbing to 5% of a core, which matters because small rows cost CPU rather than
-/// bytes. The delay is capped at [`TICK_INTERVAL`], because a step may have waited for a
-/// checkpoint.
+/// This limits the scrubber to 5% of a CPU core. A limit on bytes alone is not enough, because many
+/// small rows use much CPU time. The delay is at most [`TICK_INTERVAL`], because a step may have
+/// spent its time waiting for a checkpoint.
 const THROTTLE_FACTOR: u32 = 19;
-/// Minimum delay between scrub steps, so that empty groups do not starve other tasks.
+/// Minimum delay between two steps of the scrubber. Steps on empty groups finish instantly, and
+/// without a delay they would keep other tasks from running.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
 /// Messages for the scrubber actor.
 pub(crate) enum ScrubberMessage {
-    /// Runs the next scrub step, or starts a pass if one is due.
+    /// Verifies the next piece of stored data. Between two passes over all data, starts the next
+    /// pass if it is due.
     Step,
 }
 
-/// Actor that verifies stored data in the background. The node actor supervises it.
+/// Actor that reads this node's stored data in the background to detect corruption. It is
+/// supervised by `NodeActor`.
 pub(crate) struct ScrubberActor;
 
-/// A unit of work in a scrub pass.
+/// A part of the stored data that the scrubber must still verify in its current pass.
 enum ScrubTask {
     Log,
     Rows(GroupId),
@@ -65,7 +69,8 @@ pub(crate) struct ScrubberState {
     health: Arc<NodeHealth>,
     blobs: Arc<LocalBlobs>,
     fail_safe: Arc<FailSafe>,
-    /// Remaining tasks of the current pass. The queue is empty between passes.
+    /// The parts of the stored data that the scrubber must still verify in its current pass. Empty
+    /// between two passes.
     tasks: VecDeque<ScrubTask>,
     next_pass: Instant,
     last_pass_end: Instant,
@@ -136,8 +141,8 @@ impl ScrubberState {
         let age = Instant::now() - self.last_pass_end;
         ::metrics::gauge!(metrics::SCRUB_PASS_AGE_SECONDS).set(age.as_secs_f64());
         if self.health.disk.has_failed() {
-            // After a disk failure the process restarts and reads all data again, so abandon this
-            // pass.
+            // Abandon the current scrub pass. After a disk failure the process restarts, and then
+            // reads all data again.
             self.tasks.clear();
             return TICK_INTERVAL;
         }
@@ -182,8 +187,8 @@ impl ScrubberState {
         }
     }
 
-    /// Indexes part of the recently written log, so that the next startup need not read it. Returns
-    /// `false` if no progress was made.
+    /// Builds part of the index for recently written log segments. With the index, the next startup
+    /// does not need to read those segments in full. Returns `false` if nothing was indexed.
     async fn build_segment_index(&self) -> bool {
         let log = Arc::clone(&self.replicas.stores.log);
         match spawn_blocking(move || log.build_indexes(STEP_BYTES)).await {
@@ -211,7 +216,8 @@ impl ScrubberState {
     }
 
     async fn scrub_rows(&self, id: GroupId) -> (u64, Option<ScrubTask>) {
-        // The replica may have been removed since the pass started.
+        // The replica may have been removed from this node since the scrub pass started. There is
+        // then nothing to verify.
         let Some(group) = self.replicas.group(id) else { return (0, None) };
         let state = group.state.store().clone();
         match spawn_blocking(move || state.scrub(STEP_ROWS)).await {
@@ -243,13 +249,14 @@ impl ScrubberState {
             Ok(step) => {
                 (step.bytes, Some(ScrubTask::Snapshot(id, Some((info, offset + step.bytes)))))
             }
-            // A newer snapshot has just replaced this one and does not need scrubbing yet.
+            // A newer snapshot replaced this one while it was being verified. The newer snapshot
+            // was just written, so it does not need verifying yet.
             Err(Error::SnapshotSuperseded) => (0, None),
             Err(error) => {
                 count_corruptions(1);
                 tracing::error!(group = id.0, %error, "snapshot is corrupt, writing a new one");
-                // The new snapshot is built from the state store, whose digest is verified in the
-                // process.
+                // The new snapshot is built from the state store. Building it also verifies the
+                // state store's checksum, so corrupt rows are not copied unnoticed.
                 group.trigger_snapshot().await;
                 (0, None)
             }

@@ -1,11 +1,15 @@
-//! Failure detector based on heartbeats and tripwire connections. It performs no I/O.
+//! Failure detector based on heartbeats and tripwires. It performs no I/O.
 //!
-//! A node *suspects* a peer when the peer's tripwire breaks or its heartbeats stop. The peer is
-//! *dead* once at least two live nodes suspect it, and only then do elections start. A two-node
-//! cluster never has a second observer, but it has no majority without the peer anyway.
+//! A *tripwire* is an idle TCP connection to a peer, which the kernel closes when the peer's
+//! process exits.
 //!
-//! A node whose disk is failed or full reports itself as a suspect. That alone marks it dead,
-//! because it must not lead.
+//! A node *suspects* a peer when the tripwire closes or the peer's heartbeats stop. The peer is
+//! *dead* once at least two live nodes suspect it, and only then do elections start. In a two-node
+//! cluster, no second node can suspect the peer. That does no harm, because no election can succeed
+//! there without the peer.
+//!
+//! A node whose disk has failed or is full lists itself as a suspect. Its peers then treat it as
+//! dead at once, because it must not lead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,32 +19,35 @@ use std::{
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-/// Interval between node heartbeats. A shorter interval would gain little, because the tripwire
-/// detects crashed processes immediately.
+/// Interval between node heartbeats. A shorter interval would gain little, because peers detect a
+/// crashed process immediately when its TCP connection closes.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks for missed heartbeats. It adds to the failure detection time.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Gap between checks above which this node assumes that it was paused itself. On a busy machine,
-/// scheduling delays reach tens of milliseconds.
+/// If more than this time passes between two runs of the failure detector, this node assumes that
+/// its own process was paused. The value is well above the scheduling delays of a busy machine,
+/// which reach tens of milliseconds.
 const LOCAL_PAUSE_THRESHOLD: Duration = Duration::from_millis(250);
-/// Minimum silence before a peer is suspected.
+/// Minimum time without a heartbeat before a peer is suspected of having failed.
 ///
-/// This tolerates two late or lost heartbeats. Tolerating a third would delay elections beyond 2 s
-/// after a partition. The timeout must exceed an isolated leader's lease (`LEADER_LEASE_TTL`, 1 s).
+/// This tolerates two late or lost heartbeats. Tolerating a third would delay elections to more
+/// than 2 s after a network partition. The value must exceed `LEADER_LEASE_TTL` (1 s), so that an
+/// isolated leader's lease expires first.
 const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of average heartbeat intervals that a peer may be silent before it is suspected.
 const MAX_MISSED_INTERVALS: u32 = 3;
 /// The newest heartbeat interval has a weight of 1/8 in the moving average, as in TCP's RTT
 /// estimate.
 const SMOOTHING_DIVISOR: u32 = 8;
-/// Time for which the suspicions in a peer's last heartbeat remain valid.
+/// Time for which the list of suspected nodes in a peer's last heartbeat counts toward declaring
+/// those nodes dead.
 const SUSPICION_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Peer {
     last_heartbeat: Instant,
-    /// Time since the last heartbeat during which this node was paused. It does not count as
-    /// silence.
+    /// The time for which this node's own process was paused since the peer's last heartbeat. It is
+    /// subtracted from the time that the peer has been silent.
     local_pause: Duration,
     smoothed_interval: Duration,
     tripwire_broken: bool,
@@ -55,7 +62,8 @@ struct Peer {
 pub(crate) struct LivenessChanges {
     /// Newly suspected nodes. The caller should report them to its peers immediately.
     pub(crate) suspected: Vec<NodeId>,
-    /// Nodes newly declared dead. The caller should start elections for their groups.
+    /// The nodes that have just been declared dead. The caller should start elections in the Raft
+    /// groups that these nodes led.
     pub(crate) dead: Vec<NodeId>,
     /// Nodes that are no longer suspected.
     pub(crate) recovered: Vec<NodeId>,
@@ -94,8 +102,8 @@ impl FailureDetector {
             suspects: BTreeSet::new(),
         });
         let interval = now.saturating_duration_since(peer.last_heartbeat);
-        // Ignore the extra heartbeats that announce a suspicion, because they would lower the
-        // average interval.
+        // A peer sends an extra heartbeat when it starts to suspect a node. Leave such short
+        // intervals out of the average heartbeat interval, because they would lower it.
         if interval >= HEARTBEAT_INTERVAL / 2 && interval < MIN_SUSPICION_TIMEOUT {
             peer.smoothed_interval =
                 (peer.smoothed_interval * (SMOOTHING_DIVISOR - 1) + interval) / SMOOTHING_DIVISOR;
@@ -107,7 +115,8 @@ impl FailureDetector {
         self.evaluate(now)
     }
 
-    /// Records that the tripwire to `node` broke, which means that its process exited.
+    /// Records that the idle TCP connection to `node` (the tripwire) has closed, which means that
+    /// the node's process has exited.
     pub(crate) fn on_tripwire_broken(&mut self, node: NodeId, now: Instant) -> LivenessChanges {
         self.discount_local_pause(now);
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -122,8 +131,10 @@ impl FailureDetector {
         self.evaluate(now)
     }
 
-    /// Excludes local pauses from the peers' silence. A late check means that this node was stopped
-    /// or starved of CPU, so heartbeats may be waiting unread.
+    /// Keeps a pause of this node's process from counting as time in which the peers were silent.
+    ///
+    /// If the failure detector runs late, this node was stopped or got no CPU time. The peers'
+    /// heartbeats may then be waiting unread.
     fn discount_local_pause(&mut self, now: Instant) {
         let Some(last_check) = self.last_check.replace(now) else { return };
         let elapsed = now.saturating_duration_since(last_check);
@@ -178,14 +189,16 @@ impl FailureDetector {
             .map(|(node, peer)| (*node, peer.suspects.clone()))
             .collect();
         for (node, peer) in &mut self.peers {
-            // Evaluate this only for suspects. Checking all reports for all peers on every
-            // heartbeat would use a full core at 1,000 nodes.
+            // Search the other nodes' lists of suspects only for a peer that this node suspects
+            // too. Searching for all peers on every heartbeat would use a full CPU core at 1,000
+            // nodes.
             let is_confirmed = || {
                 reports
                     .iter()
                     .any(|(reporter, suspects)| reporter != node && suspects.contains(node))
             };
-            // A node that reports itself as a suspect needs no second observer.
+            // A peer that lists itself as failed is declared dead without confirmation from another
+            // node.
             let suspects_itself = peer.suspects.contains(node);
             let is_dead = peer.is_suspected && (suspects_itself || is_confirmed());
             if is_dead && !peer.is_dead {

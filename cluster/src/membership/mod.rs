@@ -43,7 +43,7 @@ pub(crate) struct Membership {
     /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
     /// receipt.
     pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
-    /// The status that each peer reported in its last heartbeat.
+    /// The readiness and the client URL that each peer reported in its last heartbeat.
     pub(crate) peer_table: PeerTable,
     /// The metadata version that each peer reported in its last heartbeat.
     pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
@@ -161,8 +161,8 @@ impl Membership {
         member.is_some_and(|member| match member.state {
             MemberState::Invited | MemberState::Active => false,
             MemberState::Draining | MemberState::Leaving => true,
-            // A different boot id means that this node has already restarted, although the metadata
-            // does not show it yet.
+            // The drain lasts only until the node restarts. If this process has a different boot
+            // id, the restart has already happened, although the metadata does not show it yet.
             MemberState::Restarting { boot_id } => {
                 node != self.local_id() || boot_id == self.process.boot_id
             }
@@ -191,7 +191,8 @@ impl Membership {
             if leader != self.local_id() {
                 return is_reachable(&leader);
             }
-            // A local leader counts only if it can reach a majority of the voters.
+            // This node is the shard's leader. Count it as a working leader only if it can reach a
+            // majority of the voters.
             topology.placement(*shard).is_some_and(|Placement { voters, .. }| {
                 voters.iter().filter(|replica| is_reachable(&replica.node)).count()
                     > voters.len() / 2

@@ -19,8 +19,8 @@ const MAX_URL_BYTES: usize = 512;
 pub(crate) struct RedirectTarget {
     pub(crate) node: NodeId,
     pub(crate) boot_id: u64,
-    /// The node's uptime in milliseconds, estimated from its last heartbeat. The estimate never
-    /// exceeds the real uptime.
+    /// The uptime of the target node's process in milliseconds, estimated from its last heartbeat.
+    /// The estimate never exceeds the real uptime.
     pub(crate) uptime_ms: u64,
     pub(crate) url: Option<String>,
 }

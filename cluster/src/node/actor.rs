@@ -58,8 +58,9 @@ use crate::{
     },
 };
 
-/// Interval for reconciling local replicas without a topology change, which retries actions that
-/// were not possible earlier.
+/// Interval at which the node compares its replicas with those that the metadata assigns to it, in
+/// addition to comparing after each metadata change. This retries starting or deleting a replica if
+/// that was not possible earlier.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of replicas to open concurrently. Four keep a disk with 1 ms read latency busy.
@@ -202,8 +203,9 @@ impl NodeState {
     ) -> Result<(), NodeFailure> {
         let Some(topology) = self.membership.topology() else { return Ok(()) };
         if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
-            // Run no replicas before admission. Until the storage id is recorded, a disk loss could
-            // erase votes undetected.
+            // Run no replicas until the cluster has admitted this node and recorded the id of its
+            // data directory. Without that id, the cluster could not detect that the node has lost
+            // its disk and its Raft votes.
             return Ok(());
         }
         let is_current =
@@ -290,7 +292,8 @@ impl NodeState {
         if stored.is_some_and(|stored| stored >= incarnation) {
             return Ok(());
         }
-        // The local metadata replica has been superseded by a newer incarnation.
+        // The cluster has assigned this node a newer generation of the metadata replica, so stop
+        // and delete any older replica first.
         self.stop_replica(myself, METADATA_GROUP).await;
         if stored.is_some() && !self.drop_data(METADATA_GROUP).await {
             return Ok(());
@@ -332,8 +335,9 @@ impl NodeState {
         }
     }
 
-    /// Drops a stopped replica, but saves a copy first if the replica has diverged. If the
-    /// leader cannot be reached, the data stays until a later attempt.
+    /// Deletes the data of a stopped replica. If the replica has diverged from the group's leader,
+    /// saves a copy of it first. If the leader cannot be reached for that check, the data is kept
+    /// until a later attempt.
     async fn drop_unless_diverged(&mut self, group: GroupId, local_replica: &LocalReplicaState) {
         let has_diverged = match local_replica.is_corrupt {
             true => Some(false),
@@ -348,7 +352,8 @@ impl NodeState {
         }
     }
 
-    /// Has a stopped replica re-seeded. A diverged replica is copied first.
+    /// Requests that a stopped replica is re-seeded from the group's leader. If the replica has
+    /// diverged from the majority, saves a copy of its data first.
     fn quarantine(&self, group: GroupId, incarnation: u32, reason: QuarantineReason) {
         tracing::warn!(group = group.0, ?reason, "replica quarantined, re-seeding from the leader");
         let (checker, observer) = (Arc::clone(&self.checker), Arc::clone(&self.observer));
@@ -383,8 +388,8 @@ impl NodeState {
         }
     }
 
-    /// Marks a stopped replica as corrupt and requests a re-seed from the metadata group in the
-    /// background.
+    /// Marks a stopped replica as corrupt. A background task then asks the metadata group to
+    /// re-seed it, which replaces its data with the leader's.
     fn reseed(&self, group: GroupId, incarnation: u32, reason: &str) {
         tracing::error!(group = group.0, reason, "replica is corrupt, requesting re-seed");
 
@@ -432,8 +437,9 @@ impl NodeState {
             && placement.target.first().map(|first| first.node) == Some(self.membership.local_id())
             && group.log.is_uninitialized()
         {
-            // Only the initial placement may initialize a group. After any move, an empty replica
-            // waits for its leader instead.
+            // Initialize the Raft group only if its replicas have never moved since the cluster was
+            // created. After a move, an empty replica must wait for the existing leader to contact
+            // it.
             let voters = placement.target.iter();
             let voters = voters.map(|replica| raft_id(replica.node, replica.incarnation));
             bootstrap::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
@@ -444,8 +450,9 @@ impl NodeState {
         Ok(())
     }
 
-    /// Forwards leadership changes of `group` to the leader table and the observer until its Raft
-    /// instance stops.
+    /// Spawns a task that logs the leadership changes of `group` until its Raft instance stops. For
+    /// a shard, the task also updates this node's table of shard leaders and notifies the
+    /// `ShardObserver`.
     fn watch_group(&self, group: Arc<RaftGroup>, shard: Option<(ShardId, Arc<dyn ShardObserver>)>) {
         let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
         let (replicas, fail_safe) = (Arc::clone(&self.replicas), Arc::clone(&self.fail_safe));
@@ -475,12 +482,14 @@ impl NodeState {
                 return;
             }
             if replicas.stores.log.corruption(group.id).is_some() {
-                // Raft stopped on a corrupt log. Re-seed this replica and keep the others running.
+                // Raft stopped because this group's log is corrupt. Re-seed this replica, and keep
+                // the node's other replicas running.
                 replicas.reseed(&group);
                 return;
             }
-            // Raft stops by itself only on a fatal error. After a disk error, the node stays up in
-            // fail-safe mode and routes requests to other nodes. Any other error is a bug.
+            // Raft stopped without being asked to, which means a fatal error. After a disk error,
+            // the node keeps running without its replicas and routes requests to other nodes. Any
+            // other error is a bug and stops the node.
             if !fail_safe.check_stores() {
                 process.fail(NodeFailure::RaftStopped(group.id.0));
             }

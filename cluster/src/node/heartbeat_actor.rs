@@ -1,5 +1,5 @@
-//! The actor that runs the node's periodic duties once per heartbeat interval: disk checks, the
-//! heartbeat itself, elections and leadership transfers.
+//! The actor that runs a node's periodic work once per heartbeat interval. It checks the disk,
+//! sends the heartbeat, starts elections and transfers leaderships.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,8 +17,8 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Number of ticks between leader balancing runs. Balancing is not urgent, and each transfer pauses
-/// a group for a few milliseconds.
+/// Number of heartbeat intervals between two attempts to move leaderships to each group's preferred
+/// node. This is not urgent, and each transfer pauses a group for a few milliseconds.
 const LEADER_BALANCE_TICKS: u32 = 10;
 /// Number of ticks between free disk space checks (2 s). At 200 MB/s, 400 MB can be written in that
 /// time, which the default minimum free space allows for.
@@ -30,7 +30,7 @@ pub(crate) enum HeartbeatMessage {
     Tick,
 }
 
-/// Actor that sends node heartbeats. The node actor supervises it.
+/// Actor that sends this node's heartbeats to its peers. It is supervised by `NodeActor`.
 pub(crate) struct HeartbeatActor;
 
 pub(crate) struct HeartbeatState {
@@ -42,8 +42,9 @@ pub(crate) struct HeartbeatState {
     elections: Arc<Elections>,
     fail_safe: Arc<FailSafe>,
     ticks: u32,
-    /// Runs the failure detector in its own task, so that a slow tick cannot delay detection. The
-    /// task is aborted when the actor stops.
+    /// The task that runs the failure detector. It is separate from the heartbeat actor, so that
+    /// slow work in the actor cannot delay failure detection. The task is aborted when the actor
+    /// stops.
     detector_task: JoinSet<()>,
     /// Groups that had no leader at the previous tick.
     leaderless: BTreeSet<GroupId>,

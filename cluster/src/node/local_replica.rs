@@ -1,37 +1,46 @@
-//! Decides whether a node starts, keeps or drops its replica of a group. This module performs no
-//! I/O.
+//! Decides whether a node starts, keeps or deletes its replica of a Raft group. This module
+//! performs no I/O.
 //!
-//! A node's metadata may be older than the replica on its disk. An incarnation is the placement
-//! version that created the replica. Metadata with a lower placement version therefore predates the
-//! replica and must not cause its deletion.
+//! A node's copy of the metadata may be older than a replica on its disk, and must not cause that
+//! replica to be deleted. Two numbers reveal this case. A group's *placement version* increases
+//! each time its replicas are reassigned. A replica's *incarnation* is the placement version at
+//! which it was created. Metadata whose placement version is lower than the incarnation is older
+//! than the replica.
 
 use crate::metadata::group_placement::Replica;
 
 /// The desired and actual state of this node's replica of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LocalReplicaState {
-    /// The replica that the metadata assigns to this node.
+    /// The replica of the group that this node should have according to the cluster metadata, if
+    /// any.
     pub(crate) desired: Option<Replica>,
-    /// The group's placement version in the local metadata.
+    /// The version of the group's assignment of replicas to nodes, according to this node's copy of
+    /// the metadata.
     pub(crate) placement_version: u64,
-    /// Whether the local metadata is up to date. Stale metadata never creates or drops a replica.
+    /// Whether this node's copy of the cluster metadata is up to date. While it is out of date, the
+    /// node neither creates nor deletes replicas.
     pub(crate) is_metadata_current: bool,
-    /// The incarnation of the running replica.
+    /// The incarnation (generation number) of the group's replica that is running on this node, if
+    /// any.
     pub(crate) running: Option<u32>,
-    /// The incarnation of the replica that is stored on disk.
+    /// The incarnation (generation number) of the group's replica that is stored on this node's
+    /// disk, if any.
     pub(crate) stored: Option<u32>,
-    /// Whether the stored replica is corrupt.
+    /// Whether the group's replica on this node's disk is corrupt.
     pub(crate) is_corrupt: bool,
 }
 
-/// The next action for a local replica.
+/// The action that brings this node's replica of a group closer to what the cluster metadata
+/// specifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaAction {
-    /// Leave the replica as it is for now.
+    /// Neither start nor stop the local replica for now.
     Wait,
-    /// Start the replica with this incarnation, from its stored data or empty.
+    /// Start the local replica with this incarnation (generation number). The replica uses its
+    /// stored data if there is any, and otherwise starts empty.
     Start(u32),
-    /// Stop the replica and delete its data.
+    /// Stop the local replica and delete its data from this node's disk.
     Drop,
 }
 
@@ -134,7 +143,8 @@ mod tests {
             LocalReplicaState { stored: None, is_corrupt: false, ..reseeded }.next_action(),
             ReplicaAction::Start(5)
         );
-        // Stale metadata that still lists an earlier incarnation must not drop the replica.
+        // The disk holds incarnation 5 of the replica, but outdated metadata still lists
+        // incarnation 3. The node must not delete the replica.
         let stale = LocalReplicaState { stored: Some(5), ..with_metadata(Some(3), 4) };
         assert_eq!(stale.next_action(), ReplicaAction::Wait);
     }

@@ -167,7 +167,7 @@ impl Node {
                 return Ok(());
             }
             let changed = tokio::select! {
-                biased; // Check for a failure first.
+                biased; // If several events are ready, handle a node failure before the others.
                 changed = failure.changed() => changed,
                 changed = topology.changed() => changed,
                 changed = leaders.changed() => changed,
@@ -285,7 +285,8 @@ async fn spawn_actor(
     node.replicas.node_actor.get_or_init(|| actor.clone());
     let process = Arc::clone(&node.process);
     tasks.spawn(async move {
-        // Any exit of the actor is fatal, except during shutdown, when `fail` does nothing.
+        // Any exit of the node actor is a fatal failure of the node. During a normal shutdown,
+        // `fail` ignores the exit.
         drop(join_handle.await);
         process.fail(ACTOR_DIED);
     });
@@ -321,11 +322,12 @@ fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &Task
     });
 }
 
-/// Returns the incarnation of the metadata replica on disk. If there is none, the join request gets
-/// the incarnation from the cluster.
+/// Returns the incarnation (generation number) of the metadata replica on this disk, or `None` if
+/// the disk has no such replica. The node then learns the incarnation when it joins the cluster.
 fn stored_metadata_incarnation(replicas: &Replicas) -> Option<u32> {
     let stored = GroupLog::stored_incarnation(replicas.stores.log.as_ref(), METADATA_GROUP);
-    // A read error surfaces later, when the group is opened.
+    // Use incarnation 0 if the log cannot be read. The read error is reported later, when the
+    // metadata group is opened.
     stored.unwrap_or(Some(0))
 }
 

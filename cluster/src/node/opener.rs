@@ -99,8 +99,8 @@ impl ReplicaOpener {
         let log = log.with_tracer(self.tracer.as_ref());
         let log = log.with_history_flag(&self.checker.is_enabled);
         let rows = Arc::clone(&self.replicas.stores.state);
-        // Opening reads rows from disk. That can take a second, or much longer if a snapshot is
-        // installed.
+        // Open the group's state on a blocking thread, because that reads rows from disk. It can
+        // take a second, or much longer if a snapshot is installed.
         let state =
             spawn_blocking(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
         let write_stall = Arc::clone(&self.write_stall);
@@ -133,8 +133,8 @@ impl ReplicaOpener {
         Ok(group)
     }
 
-    /// Classifies a failure to open a replica: as corruption if the stores are healthy, and as
-    /// fatal otherwise.
+    /// Classifies an error from opening a replica. If the node's stores still work, only this
+    /// replica is corrupt. Otherwise the error is fatal for the node.
     fn classify_open_error(&self, id: GroupId, error: &io::Error) -> OpenError {
         let reason: Arc<str> = error.to_string().into();
         match self.replicas.is_storage_healthy() {

@@ -52,7 +52,8 @@ impl Handler for RpcHandler {
             Some((service_tag::ADMIN, body)) => {
                 Box::pin(Arc::clone(&self.node.admin).handle_rpc(body, deadline))
             }
-            // On a stalled disk, each request would block another thread.
+            // Reject blob requests while the disk is stalled, because each request would block one
+            // more thread.
             Some((service_tag::BLOBS, body)) if !self.node.health.disk.is_stalled() => {
                 Box::pin(Arc::clone(&self.node.blob_server).handle_rpc(body))
             }

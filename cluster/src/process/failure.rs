@@ -33,12 +33,12 @@ pub enum NodeFailure {
     /// A Raft group stopped unexpectedly.
     #[error("raft group {0} stopped")]
     RaftStopped(u32),
-    /// A Raft group could not be opened.
+    /// This node's replica of a Raft group could not be opened from disk.
     #[error("group {group} could not be opened: {reason}")]
     GroupUnusable {
         /// The Raft group's id.
         group: u32,
-        /// The underlying error message.
+        /// The message of the error that occurred when the replica was opened.
         reason: Arc<str>,
     },
     /// The node is a member of the cluster, but its data directory is empty.

@@ -19,7 +19,7 @@ pub(crate) struct Process {
     pub(crate) env: Env,
     /// Random id of this process.
     pub(crate) boot_id: u64,
-    /// Start time of the transfer.
+    /// The time at which this node started.
     pub(crate) started_at: Instant,
     /// Random id of this node's data directory.
     pub(crate) storage_id: [u8; 16],

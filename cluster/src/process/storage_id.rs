@@ -11,8 +11,8 @@ use heliograph_storage::{Error, GroupId};
 
 use crate::{config::Stores, raft::write_durably};
 
-/// The log groups whose vote records hold the storage id. They are the highest 20-bit ids, far
-/// above any shard.
+/// The two reserved group ids under which the log store keeps the id of the data directory, in
+/// place of a Raft vote. They are the highest 20-bit ids, far above the id of any shard.
 pub(crate) const STORAGE_ID_GROUPS: [GroupId; 2] = [GroupId(0xF_FFFF), GroupId(0xF_FFFE)];
 
 /// Loads the storage id, or generates one for a new disk. The id is durable when this function
@@ -28,7 +28,8 @@ pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16
         id
     });
     let log = stores.log.as_ref();
-    // Repair the copies one at a time, so that at least one always exists.
+    // Repair the two copies of the storage id one at a time, so that at least one copy always
+    // exists.
     for group in STORAGE_ID_GROUPS {
         if stores.log.corruption(group).is_some() {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
@@ -77,7 +78,8 @@ mod tests {
         let id = load_or_create(&first, &env).await.unwrap();
         assert_eq!(load_or_create(&first, &env).await.unwrap(), id);
         drop(first);
-        // Make both groups appear to have lost records, as after corruption of the last segment.
+        // Reopen the log so that both copies of the storage id appear to have lost records, as they
+        // would after corruption of the last log segment.
         let mut expectations = LogExpectations::default();
         expectations.min_records.extend(STORAGE_ID_GROUPS.map(|group| (group, 1_000)));
         let corrupt = open(expectations);

@@ -12,8 +12,9 @@ use crate::{
     raft::{EntryData, GroupLog, Payload, forced_membership, raft_id},
 };
 
-/// Writes `plan` to the survivors' logs. The metadata group is written last, so an interrupted
-/// recovery can be repeated with a new plan.
+/// Carries out a quorum recovery by appending the planned entries to the logs of the surviving
+/// nodes. The metadata group is written last, so an interrupted recovery can be repeated with a new
+/// plan.
 ///
 /// # Errors
 /// Returns [`RecoveryError::Storage`] if a log cannot be written.
@@ -48,11 +49,12 @@ fn membership_payload(group: &GroupPlan) -> Payload {
     EntryPayload::Membership(forced_membership(&group.voters, &group.learners))
 }
 
-/// Returns an entry that starts a new entity epoch. The shard's latest messages to other shards may
-/// have been lost with the logs of the lost nodes.
+/// Returns a log entry that starts a new epoch for the messages that this shard sends to other
+/// shards. A new epoch is needed because the record of the latest such messages may have been lost
+/// with the failed nodes.
 fn new_epoch_payload() -> Payload {
     let commands = vec![Command::Entities(Box::new(EntityCommand::StartEpoch))];
-    // A batch time of 0 leaves the shard time unchanged.
+    // With `time_ms` set to 0, applying the entry does not change the shard's clock.
     EntryPayload::Normal(EntryData(CommandBatch { time_ms: 0, commands }.encode()))
 }
 

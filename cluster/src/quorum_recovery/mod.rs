@@ -52,7 +52,8 @@ pub enum RecoveryError {
         /// The group's display name, such as `shard 3`.
         group: String,
     },
-    /// The surviving voters of the metadata group could overwrite the forced entry.
+    /// So many voters of the metadata group survive that they could elect a leader that overwrites
+    /// the log entry written by the recovery.
     #[error(
         "a shard has lost its quorum, but so many metadata voters survive that they could \
          outvote a forced change: retry with fewer nodes, including those that have replicas of \

@@ -13,8 +13,11 @@ use crate::{
     raft::{incarnation_of, node_of},
 };
 
-/// Distance between the highest term known to the survivors and the forced term. Isolated lost
-/// nodes may have raised their terms in failed elections, and a term must never have two leaders.
+/// The number by which the term of a recovery's log entries exceeds the highest term that the
+/// surviving nodes know.
+///
+/// The lost nodes may have reached higher terms in failed elections while they were isolated. The
+/// recovery must not reuse such a term, because a term must never have two leaders.
 const FORCED_TERM_OFFSET: u64 = 1_000;
 
 /// The recovery plan for one group.
@@ -27,15 +30,15 @@ pub struct GroupPlan {
     pub group: GroupId,
     /// Whether the group has lost its quorum. If so, the survivors become its only voters.
     pub lost_quorum: bool,
-    /// The surviving voter with the most up-to-date log. The recovered group continues from that
-    /// log.
+    /// The node of the surviving voter that has the most up-to-date log. After the recovery, the
+    /// group continues from this node's log.
     #[serde(rename = "kept_from")]
     pub source_node: NodeId,
     /// The voters that survive.
     pub survivors: Vec<NodeId>,
-    /// The voters that are lost.
+    /// The nodes that were voters of the group and are not among the survivors.
     pub lost: Vec<NodeId>,
-    /// The term of the forced entry.
+    /// The Raft term of the log entries that the recovery writes without an election.
     pub forced_term: u64,
     /// The state of each surviving replica, with the most up-to-date log first.
     #[serde(rename = "holdings")]
@@ -48,7 +51,7 @@ pub struct GroupPlan {
     pub(super) learners: BTreeSet<u64>,
 }
 
-/// The recovery plan for the whole cluster.
+/// The plan for recovering the whole cluster after a permanent loss of quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     /// The nodes that remain in the cluster.
@@ -105,8 +108,8 @@ fn group_plan(
 ) -> Result<GroupPlan, RecoveryError> {
     let no_survivor = || RecoveryError::NoSurvivor { group: group_name(group) };
     let replica_reports = replica_reports.ok_or_else(no_survivor)?;
-    // A replica that is not a voter in its own membership was never part of a quorum, so its log
-    // may be stale.
+    // Consider only replicas that are voters according to their own log. Any other replica was
+    // never part of a quorum, so its log may be out of date.
     let is_voter = |report: &&ReplicaReport| {
         report.voters.iter().flatten().any(|voter| node_of(*voter) == report.node)
     };

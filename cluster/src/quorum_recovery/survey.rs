@@ -98,8 +98,8 @@ async fn inspect_replica(
     let log = GroupLog::open_existing(Arc::clone(&stores.log), group);
     let mut log = log.map_err(|error| to_error(&error))?;
     let (rows, snapshot) = read_applied(stores, group).map_err(|error| to_error(&error))?;
-    // A received snapshot may be ahead of the log. Align the log so that forced entries follow the
-    // snapshot.
+    // The node may have received a snapshot that is newer than the end of its log. Make the log
+    // start after that snapshot, so that the entries written by the recovery follow the snapshot.
     log.align_with_snapshot(snapshot.log_id, rows.log_id)
         .await
         .map_err(|error| to_error(&error))?;
@@ -156,7 +156,8 @@ async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     Ok(Topology::clone(&topology))
 }
 
-/// Returns the applied state of a group's checkpoint and of its snapshot.
+/// Returns the last applied log id and membership of a group twice: as stored in its checkpoint,
+/// and as stored in its snapshot.
 fn read_applied(
     stores: &Stores,
     group: GroupId,

@@ -20,8 +20,8 @@ struct TrackedEntry {
     index: u64,
     appended_at: Instant,
     durable_at: Option<Instant>,
-    /// The spans of the entry's traced messages. They wait here if the entry is applied before it
-    /// is durable locally.
+    /// The trace spans of the sampled messages in this log entry. If the entry is applied before it
+    /// is on this node's disk, the spans are kept here until the write completes.
     messages: Vec<ActiveSpan>,
 }
 
@@ -37,10 +37,10 @@ impl AppendTracer {
         Self { tracer, shard, entries: Mutex::default() }
     }
 
-    /// Records that the write of the entry at `index` has started.
+    /// Records for tracing that the disk write of the log entry at `index` has started.
     pub(super) fn on_appended(&self, index: u64) {
         let mut entries = self.entries.lock();
-        // Drop the entries of a previous leader that this append overwrites.
+        // This append may overwrite log entries of a previous leader. Stop tracking those entries.
         while entries.back().is_some_and(|entry| entry.index >= index) {
             entries.pop_back();
         }
@@ -67,7 +67,8 @@ impl AppendTracer {
         }
     }
 
-    /// Records that the entry at `index` was applied, and starts spans for its traced messages.
+    /// Records that the log entry at `index` was applied, and starts a trace span for each of its
+    /// messages that is sampled for tracing.
     pub(super) fn on_applied(&self, index: u64, commands: &[Command]) {
         let mut entries = self.entries.lock();
         while entries.front().is_some_and(|entry| entry.index < index && entry.durable_at.is_some())
@@ -86,7 +87,8 @@ impl AppendTracer {
         self.emit_spans(entry);
     }
 
-    /// Emits the spans of an entry's messages once the entry is both applied and durable.
+    /// Records the trace spans that measure the disk write of a log entry's messages. Does nothing
+    /// until the entry is both applied and on disk.
     fn emit_spans(&self, entry: &mut TrackedEntry) {
         let Some(durable_at) = entry.durable_at else { return };
         for trace in entry.messages.drain(..) {

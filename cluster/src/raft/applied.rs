@@ -24,7 +24,8 @@ impl AppliedState {
         rmp_serde::from_slice(bytes).map_err(io::Error::other)
     }
 
-    /// Creates the applied state of a restored group, with `membership` committed at `log_id`.
+    /// Creates the `AppliedState` of a group that is restored from a backup. `log_id` is the last
+    /// applied entry, and `membership` counts as committed at that entry.
     pub(crate) fn with_membership(log_id: LogId, membership: Membership<u64, EmptyNode>) -> Self {
         let membership = StoredMembership::new(Some(log_id), membership);
         Self { log_id: Some(log_id), membership }

@@ -21,22 +21,24 @@ enum StreamState {
     Streaming,
 }
 
-/// Drops each request without entries if another request follows within [`LINGER`].
+/// Filters a stream of `AppendEntries` requests. A request without entries is dropped if another
+/// request follows within [`LINGER`].
 ///
-/// openraft matches responses to requests by log position, so the later response also covers the
-/// dropped request.
+/// This is safe because openraft matches responses to requests by log position. The response to the
+/// later request also counts for the dropped request.
 pub(super) fn piggyback_commits(
     input: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendRequest> + Send + Unpin + 'static {
     let start = (input.fuse(), StreamState::Initial);
     let merged = stream::unfold(start, |(mut input, state)| async move {
         let mut request = input.next().await?;
-        // Never delay a stream's first request. It may be a probe whose response openraft waits
-        // for.
+        // Never delay the first request of a replication stream. openraft may have sent it to find
+        // the end of the follower's log, and then waits for the response.
         while state == StreamState::Streaming && request.entries.is_empty() {
             match tokio::time::timeout(LINGER, input.next()).await {
                 Ok(Some(next)) => request = next,
-                // If the input has ended, the fused stream returns `None` again on the next poll.
+                // No further request arrived, so send the delayed one. If the input has ended,
+                // polling it again is safe because the stream is fused.
                 Ok(None) | Err(_) => break,
             }
         }

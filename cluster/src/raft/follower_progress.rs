@@ -1,32 +1,37 @@
-//! Tracks a follower's matched log id so that large appends are not sent in vain.
+//! Tracks how much of a follower's log matches the leader's log, to avoid sending large appends
+//! that the follower cannot use.
 //!
-//! openraft finds the match point by binary search, sending entries with each attempt. The follower
-//! may already have those entries, or lack the entry before them. A probe, which is an empty
-//! `AppendEntries` request, detects both cases.
+//! openraft finds the last matching entry by binary search, and sends entries with each attempt.
+//! The follower may already have those entries, or may lack the entry before them. A *probe*, which
+//! is an `AppendEntries` request without entries, detects both cases cheaply.
 
 use super::{
     rpc::{AppendRequest, AppendResponse},
     types::LogId,
 };
 
-/// Minimum size of an append that is preceded by a probe. A smaller append takes no longer than the
-/// probe.
+/// Minimum size of an append for which the leader first checks, with an empty request, whether the
+/// follower can use the entries. A smaller append takes no longer than that check.
 const PROBE_THRESHOLD_BYTES: usize = 16 * 1024;
 
-/// The last log id at which a follower's log is known to match the leader's log.
+/// The last log id up to which a follower's log is known to be identical to the leader's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FollowerProgress {
-    /// The matched log id: `None` if unknown, and `Some(None)` if the follower's log is empty.
+    /// The last log id that the follower is known to share with the leader. `None` if that is
+    /// unknown, and `Some(None)` if the follower's log is empty.
     matched: Option<Option<LogId>>,
 }
 
 impl FollowerProgress {
-    /// Returns `true` if the request is large and does not directly follow the known match point.
+    /// Returns `true` if the leader should check with an empty request whether the follower can use
+    /// the entries in `request`. The check is skipped for small requests, and for requests that
+    /// directly follow the follower's last known matching entry.
     pub(super) fn should_probe(self, request: &AppendRequest, bytes: usize) -> bool {
         bytes >= PROBE_THRESHOLD_BYTES && self.matched != Some(request.prev_log_id)
     }
 
-    /// Updates the match point from the response to a request whose last log id was `last`.
+    /// Updates the follower's last known matching log id from its response to an append. `last` is
+    /// the last log id of that append.
     pub(super) fn on_response(&mut self, last: Option<LogId>, response: &AppendResponse) {
         self.matched = match response {
             AppendResponse::Success => Some(last),
@@ -41,8 +46,11 @@ pub(super) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
-/// Returns an empty request that checks whether the follower's log contains `log_id`. It carries no
-/// commit index, because the follower's later entries may come from another leader.
+/// Returns an `AppendEntries` request without entries that checks whether the follower's log
+/// contains `log_id`.
+///
+/// The request has no commit index. The follower's entries after `log_id` may come from another
+/// leader, and must not be committed.
 pub(super) fn probe_request(request: &AppendRequest, log_id: LogId) -> AppendRequest {
     AppendRequest {
         vote: request.vote,

@@ -32,7 +32,7 @@ use crate::watch;
 /// stops acting as leader when the lease expires.
 const LEADER_LEASE_TTL: Duration = Duration::from_secs(1);
 
-/// The catch-up index of a replica that has not received a commit index yet.
+/// The value of `catch_up_index` until the replica has received a commit index from a leader.
 const NO_INDEX: u64 = u64::MAX;
 
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
@@ -50,28 +50,31 @@ pub(crate) struct RaftGroup {
     pub(crate) state: Arc<ReplicaState>,
     pub(crate) log: GroupLog,
     pub(crate) gate: ReplicaGate,
-    /// The leader and term whose log is known to contain this replica's history.
+    /// The last leader, and its term, whose log was verified to contain all entries that this
+    /// replica has applied.
     pub(crate) checked_leader: Mutex<Option<(NodeId, u64)>>,
-    /// The term and the end of the log when the replica started.
+    /// The replica's Raft term and last log position at the time when it started.
     at_start: (u64, Option<LogPosition>),
     snapshots: Arc<dyn SnapshotStore>,
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
     leadership: watch::Sender<Leadership>,
-    /// The term in which this node started to transfer its leadership, or 0 if it never did.
+    /// The term in which this replica last started to transfer its leadership to another node, or 0
+    /// if it never did.
     transfer_term: AtomicU64,
     /// Whether the replica is permanently out of service because the node's disk failed.
     is_retired: AtomicBool,
     /// Whether the disk is stalled. A replica with a stalled disk neither leads nor serves RPCs.
     disk_stalled: Arc<AtomicBool>,
-    /// The first commit index received from a leader since the start or the last disk stall.
+    /// The log index that this replica must apply to count as caught up. It is the first commit
+    /// index that a leader sent after startup, or after the last disk stall.
     catch_up_index: AtomicU64,
     is_stopped: AtomicBool,
-    /// Whether the leader is refusing to propose blob references because the voters are about to
-    /// change.
+    /// Whether the leader rejects commands that reference a blob. It does so while the group's
+    /// voters are about to change.
     blobs_paused: RwLock<bool>,
 }
 
-/// Keeps the leader from proposing blob references until the guard is dropped.
+/// While this guard exists, the group's leader rejects commands that reference a blob.
 pub(crate) struct BlobPauseGuard(Arc<RaftGroup>);
 
 impl Drop for BlobPauseGuard {
@@ -81,7 +84,7 @@ impl Drop for BlobPauseGuard {
 }
 
 impl RaftGroup {
-    /// Starts openraft for the local replica of a group.
+    /// Starts the openraft instance for this node's replica of a Raft group.
     pub(crate) async fn start(
         id: GroupId,
         raft_id: u64,
@@ -147,15 +150,15 @@ impl RaftGroup {
         }
     }
 
-    /// Pauses proposals that reference blobs until the guard is dropped. Only one guard may exist
-    /// at a time.
+    /// Makes the leader reject commands that reference a blob until the returned guard is dropped.
+    /// Only one guard may exist at a time.
     pub(crate) fn pause_blobs(self: &Arc<Self>) -> BlobPauseGuard {
         *self.blobs_paused.write() = true;
         BlobPauseGuard(Arc::clone(self))
     }
 
-    /// Returns a permit to propose a command that references a blob, or `None` while blobs are
-    /// paused.
+    /// Returns a permit to propose a command that references a blob. Returns `None` while such
+    /// commands are paused for a change of voters.
     pub(crate) fn blob_permit(&self) -> Option<RwLockReadGuard<'_, bool>> {
         Some(self.blobs_paused.read()).filter(|is_paused| !**is_paused)
     }
@@ -189,8 +192,11 @@ impl RaftGroup {
         committed.is_some_and(|committed| self.state.applied().index() >= committed.index)
     }
 
-    /// Returns whether this replica has applied the entries that it missed while the node was down
-    /// or its disk was stalled. Unlike [`Self::is_up_to_date`], the result is stable under load.
+    /// Returns `true` if this replica has applied the entries that it missed while the node was
+    /// down or its disk was stalled.
+    ///
+    /// Under load, [`Self::is_up_to_date`] often changes between `true` and `false`. This result
+    /// stays `true`.
     pub(crate) fn has_caught_up(&self) -> bool {
         let index = self.catch_up_index.load(Ordering::Relaxed);
         if index == NO_INDEX && self.leased_term().is_some() {
@@ -200,7 +206,8 @@ impl RaftGroup {
         self.state.applied().index() >= index
     }
 
-    /// Marks this replica as lagging until it has applied the next commit index that it receives.
+    /// Makes `has_caught_up` return `false` until this replica has applied all entries up to the
+    /// next commit index that a leader sends.
     pub(crate) fn restart_catch_up(&self) {
         self.catch_up_index.store(NO_INDEX, Ordering::Relaxed);
     }
@@ -235,7 +242,7 @@ impl RaftGroup {
                 on_change(&current);
             }
             tokio::select! {
-                biased; // Check the metrics first, so that the loop exits when Raft stops.
+                biased; // Poll Raft's metrics first: that channel closes when Raft stops.
                 result = metrics.changed() => if result.is_err() { break },
                 result = applied_term.changed() => if result.is_err() { break },
             }
@@ -304,7 +311,8 @@ impl RaftGroup {
             || !self.log.is_healthy()
     }
 
-    /// Returns whether the replica has entered a new term or changed its log since it started.
+    /// Returns `true` if the replica has taken part in Raft since it started, which means that its
+    /// term or its last log entry has changed.
     pub(crate) fn has_participated(&self) -> bool {
         (self.log.term(), self.log.state().last) != self.at_start
     }
@@ -420,8 +428,8 @@ impl RaftGroup {
     /// openraft rejects vote requests while the lease is valid.
     pub(crate) async fn expire_leader_lease(&self) {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        // A leadership transfer to a nonexistent node makes openraft disable the lease and do
-        // nothing else.
+        // Send openraft a leadership transfer request that names a nonexistent node. Its only
+        // effect is that openraft stops honoring the current leader's lease.
         let no_target = u64::MAX;
         let request = TransferLeaderRequest::new(vote, no_target, None);
         if let Err(error) = self.raft.handle_transfer_leader(request).await {

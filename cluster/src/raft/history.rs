@@ -8,8 +8,9 @@
 use heliograph_storage::LogPosition;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of terms in a history. A rolling restart uses about three terms, and 32 terms
-/// take at most 1.4 KB of the 4 KB that a vote record holds.
+/// Maximum number of Raft terms in the summary of a replica's applied entries. A rolling restart
+/// uses about three terms. The summary is stored with the Raft vote in a 4 KB record, of which 32
+/// terms take at most 1.4 KB.
 const MAX_TERMS: usize = 32;
 
 /// Consecutive applied entries of one term.
@@ -18,12 +19,13 @@ struct TermSpan {
     term: u64,
     first: u64,
     last: u64,
-    /// Index and hash of the term's first entry with commands. This distinguishes two leaders that
-    /// were elected for the same term.
+    /// The log index and the hash of the first entry in this term that has commands. If two leaders
+    /// were elected for the same term, their entries have different hashes.
     sample: Option<(u64, u32)>,
 }
 
-/// The most recent terms that a replica has applied entries of, oldest first.
+/// A summary of the log entries that a replica has applied, with one range of indexes for each
+/// recent term, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedHistory(Vec<TermSpan>);
 
@@ -33,9 +35,11 @@ impl AppliedHistory {
         self.0.last().map(|span| LogPosition { term: span.term, index: span.last })
     }
 
-    /// Records that the log is applied up to `position`. Ignores positions that are replayed.
+    /// Adds the applied log entry at `position` to this summary. Ignores an entry that the summary
+    /// already includes, as happens when the log is replayed.
     ///
-    /// Returns `true` if the history gained a term or a sample.
+    /// Returns `true` if the entry is the first of its term, or the first of its term that has
+    /// commands.
     pub(super) fn record(&mut self, position: LogPosition, commands: Option<&[u8]>) -> bool {
         let LogPosition { term, index } = position;
         if self.last().is_some_and(|last| index <= last.index) {
@@ -55,7 +59,8 @@ impl AppliedHistory {
         true
     }
 
-    /// Returns whether no single log can contain both histories.
+    /// Returns `true` if the two summaries of applied entries contradict each other, so that they
+    /// cannot come from the same Raft log.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         self.0.iter().any(|left| other.0.iter().any(|right| left.conflicts_with(right)))
     }
@@ -64,7 +69,8 @@ impl AppliedHistory {
 impl TermSpan {
     fn conflicts_with(&self, other: &Self) -> bool {
         match self.term.cmp(&other.term) {
-            // In one log, all entries of an earlier term precede those of a later term.
+            // In a Raft log, all entries of an earlier term come before those of a later term.
+            // Index ranges that break this rule come from different logs.
             std::cmp::Ordering::Less => self.last >= other.first,
             std::cmp::Ordering::Greater => other.last >= self.first,
             std::cmp::Ordering::Equal => {

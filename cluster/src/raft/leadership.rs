@@ -35,14 +35,15 @@ pub struct Leadership {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// This replica is not the leader, and the command was not applied. Retry on `leader`.
+    /// This replica is not the leader, and the command was not applied. The caller should retry on
+    /// the node given in `leader`.
     #[error("this replica is not the leader")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The shard's queue is full, disk space is low, or the deadline passed while the command was
-    /// queued. The command was not applied.
+    /// The command was rejected and not applied. Possible causes are a full command queue, low disk
+    /// space, and a deadline that passed while the command was queued.
     #[error("the shard is overloaded")]
     Overloaded,
     /// The command was submitted but may or may not have been applied.
@@ -53,12 +54,13 @@ pub enum ProposeError {
     Storage,
 }
 
-/// Storage used by pending messages in a shard.
+/// The storage that unacknowledged messages use in a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardUsage {
-    /// The heaviest senders and their usage, by hash of the sender id.
+    /// The senders whose messages use the most storage, each as a hash of the sender id with the
+    /// amount used.
     pub senders: Vec<(u64, UsageTotals)>,
-    /// Bytes sent by devices that were less than 1 day old at the time.
+    /// The bytes of stored messages whose sending device was less than 1 day old when it sent them.
     pub new_device_bytes: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Detects a follower that has lost log entries after acknowledging them.
 //!
-//! Raft assumes that acknowledged entries are never lost. They can be lost if a disk falsely
-//! reports a sync or is rolled back. openraft would then search for the end of the follower's log
-//! for the rest of the term.
+//! Raft assumes that acknowledged entries are never lost. They can be lost if a disk is rolled
+//! back, or reports a sync that it did not perform. Without this detection, openraft would search
+//! for the end of the follower's log until the term ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,8 +40,8 @@ impl FollowerAcks {
         }
     }
 
-    /// Returns `true` if `follower` has acknowledged the request's `prev_log_id` to the same
-    /// leader.
+    /// Returns `true` if `follower` has already acknowledged the entry at the request's
+    /// `prev_log_id`. Only acknowledgments to the leader that sends `request` count.
     pub(super) fn has_acked(&self, follower: u64, request: &AppendRequest) -> bool {
         let entry = self.0.lock().get(&follower).copied();
         entry.is_some_and(|(vote, last)| {
@@ -50,7 +50,8 @@ impl FollowerAcks {
     }
 }
 
-/// The replicas that have lost acknowledged entries and must be re-seeded, by group and Raft id.
+/// The followers that have lost log entries after acknowledging them, and must therefore be
+/// re-seeded. Each is identified by its group and Raft id.
 #[derive(Debug, Default)]
 pub(crate) struct RevertedReplicas(Mutex<BTreeSet<(GroupId, u64)>>);
 
@@ -59,8 +60,8 @@ impl RevertedReplicas {
         self.0.lock().insert((group, replica));
     }
 
-    /// Returns and clears the replicas detected since the last call. A replica that still lacks
-    /// entries is detected again.
+    /// Removes and returns the followers that were found to have lost log entries since the last
+    /// call. A follower that still lacks the entries will be found again.
     pub(crate) fn take(&self) -> BTreeSet<(GroupId, u64)> {
         std::mem::take(&mut *self.0.lock())
     }

@@ -52,13 +52,15 @@ const MAX_READ_BYTES: usize = 1024 * 1024;
 /// for such a save, but it costs a sync on an otherwise idle disk.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The contents of a group's vote record.
+/// The data that the log store keeps together with a group's Raft vote: the vote itself and a
+/// summary of the applied entries.
 #[derive(Default)]
 struct VoteRecord {
     vote: Option<Vote>,
     history: AppliedHistory,
     saved_at: Option<Instant>,
-    /// Whether the replica has stopped. A later write would recreate a dropped group.
+    /// Whether the replica has stopped, so that its summary of applied entries must no longer be
+    /// saved. A later write could recreate a group that was deleted.
     is_closed: bool,
 }
 
@@ -84,7 +86,8 @@ impl Debug for GroupLog {
 
 impl GroupLog {
     pub(crate) fn new(store: Arc<dyn LogStore>, group: GroupId, incarnation: u32) -> Self {
-        // An unreadable record is reported when Raft reads the vote.
+        // Ignore a stored vote that cannot be decoded. The error is reported later, when Raft reads
+        // the vote.
         let stored = store.group(group).vote.and_then(|bytes| decode_record(&bytes).ok());
         let (vote, history) =
             stored.map_or((None, None), |(vote, _, history)| (Some(vote), history));
@@ -102,12 +105,14 @@ impl GroupLog {
         }
     }
 
-    /// Makes the log save its history as soon as `flag` is set, unless it does so already.
+    /// Makes this log write its summary of applied entries to disk once `flag` is set. Has no
+    /// effect if the log already writes the summary.
     pub(crate) fn with_history_flag(self, flag: &Arc<AtomicBool>) -> Self {
         if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
     }
 
-    /// Returns whether the history is written to disk.
+    /// Returns `true` if the summary of applied entries, which is used to detect diverged replicas,
+    /// is written to disk.
     pub(crate) fn saves_history(&self) -> bool {
         self.saves_history.load(Ordering::Relaxed)
     }
@@ -117,14 +122,16 @@ impl GroupLog {
         self.record.lock().history.clone()
     }
 
-    /// Adds an applied entry to the history, and saves the history in the background when due.
+    /// Adds a log entry to the summary of applied entries. Writes the summary to disk in the
+    /// background if a save is due.
     pub(super) fn record_applied(&self, log_id: &LogId, commands: Option<&[u8]>) {
         let mut record = self.record.lock();
         let is_significant = record.history.record(position(log_id), commands);
         let is_due = || record.saved_at.is_none_or(|at| at.elapsed() >= HISTORY_SAVE_INTERVAL);
         if self.saves_history() && !record.is_closed && (is_significant || is_due()) {
             record.saved_at = Some(Instant::now());
-            // A failed write also fails the next append, which reports it.
+            // Ignore the result of this write. If it fails, the next log append also fails and
+            // reports the error.
             self.write_record(&record, Box::new(drop));
         }
     }
@@ -134,7 +141,8 @@ impl GroupLog {
         self.record.lock().is_closed = true;
     }
 
-    /// Queues a write of the vote record. The caller holds its lock, which orders the writes.
+    /// Queues a disk write of the Raft vote and the data stored with it. The caller must hold the
+    /// lock on `record`, which keeps the writes in order.
     fn write_record(&self, record: &VoteRecord, done: WriteCallback) {
         let Some(vote) = &record.vote else { return };
         let history = self.saves_history().then_some(&record.history);
@@ -180,7 +188,8 @@ impl GroupLog {
         self.append_tracer.as_deref()
     }
 
-    /// Opens the log of `group` with the incarnation that is recorded in `store`.
+    /// Opens the log of `group` for the replica that wrote it. The replica's incarnation
+    /// (generation number) is read from `store`.
     pub(crate) fn open_existing(
         store: Arc<dyn LogStore>,
         group: GroupId,
@@ -189,8 +198,8 @@ impl GroupLog {
         Ok(Self::new(store, group, incarnation))
     }
 
-    /// Returns the incarnation of the replica that wrote the log of `group`, or `None` if the log
-    /// was never written.
+    /// Returns the incarnation (generation number) of the replica that wrote the log of `group`, or
+    /// `None` if the log was never written.
     pub(crate) fn stored_incarnation(
         store: &dyn LogStore,
         group: GroupId,
@@ -234,7 +243,7 @@ impl GroupLog {
         self.store.group(self.group)
     }
 
-    /// Returns the number of the group's log records that are durable.
+    /// Returns the number of records of this group that the log store has synced to disk.
     pub(crate) fn durable_records(&self) -> u64 {
         self.store.durable_record_count(self.group)
     }
@@ -244,8 +253,9 @@ impl GroupLog {
         matches!(self.store.health(), StoreHealth::Healthy)
     }
 
-    /// Appends entries in a new term without an election, as if `raft_id` were the leader. Used by
-    /// [`crate::quorum_recovery`]. The caller must have exclusive access to the log.
+    /// Appends entries in a new term without an election, as if the replica `raft_id` were the
+    /// leader. [`crate::quorum_recovery`] uses this on stopped nodes. Nothing else may access the
+    /// log during the call.
     pub(crate) async fn force_append(
         &self,
         raft_id: u64,
@@ -253,7 +263,8 @@ impl GroupLog {
         payloads: Vec<Payload>,
     ) -> Result<(), io::Error> {
         let mut vote = Vote::new(term, raft_id);
-        // Mark the vote as committed, because only an elected leader can have entries in a term.
+        // Mark the vote as committed, which in openraft means that the election was won. Only an
+        // elected leader can write entries in a term.
         vote.committed = true;
         self.clone().save_vote(&vote).await?;
         let next = self.last_index().map_or(0, |last| last + 1);
@@ -269,8 +280,10 @@ impl GroupLog {
         appended.await.map_err(io_error)
     }
 
-    /// Initializes an empty log to start after `position`, as if `raft_id` had led that term and
-    /// all earlier entries were purged. Used to restore a [`crate::backup`].
+    /// Initializes an empty log for a restore from a [`crate::backup`].
+    ///
+    /// The log starts after `position`, as if all earlier entries had been purged. The stored vote
+    /// names `raft_id` as the leader of that position's term.
     pub(crate) async fn initialize_at(
         &self,
         raft_id: u64,
@@ -301,12 +314,15 @@ impl GroupLog {
         self.write_durably(|store, done| store.append(self.group, Vec::new(), done)).await
     }
 
-    /// Durably resets the log to start after `snapshot`, unless the log already contains that
-    /// position.
+    /// Makes the log continue from a received snapshot. If the log does not contain the entry
+    /// `snapshot`, it is durably reset to start after that entry.
     ///
-    /// Called before the snapshot replaces the state applied up to `applied`. Entries after
-    /// `applied` are either in the snapshot or were never committed. A log that ends before
-    /// `applied` has lost entries and is left unchanged.
+    /// Call this before installing the snapshot. `applied` is the last entry applied so far.
+    /// Discarding the entries after `applied` is safe, because each of them is in the snapshot or
+    /// was never committed.
+    ///
+    /// A log that ends before `applied` is corrupt. It is left unchanged, so that the corruption is
+    /// still detected.
     pub(crate) async fn align_with_snapshot(
         &self,
         snapshot: Option<LogId>,
@@ -341,7 +357,8 @@ pub(crate) async fn write_durably(
     write: impl FnOnce(&dyn LogStore, WriteCallback),
 ) -> Result<(), Error> {
     let (result_tx, result_rx) = oneshot::channel();
-    // The receiver is dropped only when the node is shutting down.
+    // Ignore a failure to send the result. The receiver is dropped only when the node is shutting
+    // down.
     write(store, Box::new(move |result| drop(result_tx.send(result))));
     result_rx.await.unwrap_or(Err(Error::Closed))
 }
@@ -437,7 +454,8 @@ impl RaftLogReader<TypeConfig> for GroupLog {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        // This method must return the whole range. openraft limits ranges that could be long.
+        // openraft requires this method to return every entry in the range, so read in a loop.
+        // openraft itself limits the ranges that could be long.
         let mut entries = Vec::new();
         let mut next = from;
         while next < to {

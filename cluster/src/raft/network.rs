@@ -44,11 +44,11 @@ const CHUNK_BYTES: usize = 512 * 1024;
 /// delay other traffic.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Minimum throughput per group that a follower is assumed to sustain, used to extend append
-/// timeouts.
+/// The lowest rate at which a follower is assumed to receive one group's entries. The timeout of an
+/// append grows with its size at this rate.
 ///
-/// An append that times out is resent in full. With a fixed timeout, a busy or slow follower would
-/// receive large appends twice. With 16 groups, 512 KiB/s each adds up to 8 MiB/s.
+/// An append that times out is sent again in full. With a fixed timeout, a busy or slow follower
+/// would receive large appends twice. For 16 groups, 512 KiB/s each adds up to 8 MiB/s.
 const MIN_PEER_BYTES_PER_SECOND: u64 = 512 * 1024;
 
 /// Creates the Raft RPC clients of one group.
@@ -94,8 +94,8 @@ type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, Snaps
 
 fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
     match error {
-        // The peer may have processed the request. Raft retries at once, and the peer ignores
-        // duplicates.
+        // Report a timeout as a network error, which makes openraft retry at once. The peer may
+        // have processed the request, but it ignores duplicates.
         CallError::DeadlineExceeded(_) => NetworkError::new(error).into(),
         // Report all other errors as `Unreachable`, which makes openraft back off.
         _ => Unreachable::new(error).into(),
@@ -164,11 +164,10 @@ impl GroupClient {
         self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await
     }
 
-    /// Tries to get the response to `request` without sending its entries. Returns `None` if the
-    /// entries must be sent.
+    /// Checks with empty `AppendEntries` requests whether the entries in `request` need to be sent.
     ///
-    /// Empty probes are enough if the peer already has all the entries, or lacks the entry before
-    /// them.
+    /// If the peer already has all the entries, or lacks the entry before them, returns the
+    /// response that the peer would give to `request`. Returns `None` if the entries must be sent.
     async fn probe(
         &self,
         request: &AppendRequest,
@@ -185,8 +184,10 @@ impl GroupClient {
         Ok((!response.is_success()).then_some(response))
     }
 
-    /// Returns `true` if the peer has lost entries that it acknowledged. The conflict response may
-    /// predate the acknowledgment, so a new probe confirms the loss.
+    /// Returns `true` if the peer has lost log entries that it acknowledged earlier.
+    ///
+    /// Called after the peer responded to `request` with a conflict. That response may be older
+    /// than the acknowledgment, so this function checks again with an empty request.
     async fn is_reverted(
         &self,
         request: &AppendRequest,
@@ -209,8 +210,8 @@ impl GroupClient {
         vote: Vote,
         info: &SnapshotInfo,
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
-        // During a long wait the snapshot may be replaced. The transfer then fails, and openraft
-        // retries with the newer snapshot.
+        // If the wait for a permit is long, a newer snapshot may replace this one. The transfer
+        // then fails, and openraft retries with the newer snapshot.
         let _permit =
             self.factory.snapshot_permits.acquire().await.expect("the semaphore is never closed");
         let begin = SnapshotBegin { vote, applied: info.applied.clone(), bytes: info.bytes };
@@ -288,7 +289,8 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         match self.factory.group {
-            // Followers of the metadata group act on each commit, so do not delay its commit index.
+            // Followers of the metadata group react to each committed entry, so send them the
+            // commit index at once. For shards, it can wait for the next append.
             METADATA_GROUP => stream_append_sequential(self, input, option),
             _ => stream_append_sequential(self, piggyback_commits(input), option),
         }
@@ -358,7 +360,8 @@ mod tests {
     #[derive(Default)]
     struct FakeFollower {
         last: Mutex<u64>,
-        /// The number of entries in each received request.
+        /// The number of log entries in each `AppendEntries` request that the fake follower has
+        /// received.
         sent: Mutex<Vec<usize>>,
         /// The timeout of the last received request.
         last_timeout: Mutex<Duration>,
@@ -471,7 +474,8 @@ mod tests {
         }
         let sent = follower.sent.lock();
         assert_eq!((sent.iter().sum::<usize>(), *follower.last.lock()), (192, 192));
-        // Once the match point is known, the leader sends no more probes.
+        // The last two requests both carry 64 entries. Once the leader knows where the follower's
+        // log ends, it sends no more empty requests to check.
         assert_eq!(sent[sent.len() - 2..], [64, 64]);
     }
 
@@ -502,7 +506,8 @@ mod tests {
         let option = RPCOption::new(Duration::from_secs(1));
         client.append_entries(request(8, 1), option.clone()).await.unwrap_err();
         assert!(client.factory.reverted.take().contains(&(GroupId(1), TARGET)));
-        // The follower has acknowledged nothing to the new leader, so this is an ordinary conflict.
+        // Send the same request from a leader of a new term. The follower has acknowledged nothing
+        // to this leader, so the response is an ordinary conflict and not a loss of entries.
         let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
         assert_eq!(
             client.append_entries(from_new_leader, option).await.unwrap(),

@@ -1,4 +1,5 @@
-//! Checks that a replica's log, checkpoint and snapshot are consistent with each other.
+//! Checks that a replica's Raft log, its last checkpoint in the state store and its snapshot are
+//! consistent with each other.
 
 use heliograph_storage::GroupLogState;
 
@@ -7,19 +8,20 @@ use heliograph_storage::GroupLogState;
 pub(crate) enum ReplicaIntegrity {
     /// The log, checkpoint and snapshot are consistent.
     Consistent,
-    /// The log and checkpoint are intact, but no snapshot covers the purged entries. Lagging peers
-    /// need a snapshot, and so does this node if it loses its state store.
+    /// The log and the checkpoint are intact, but no snapshot contains the entries that were purged
+    /// from the log. Such a snapshot is needed to update lagging peers, and to rebuild this node's
+    /// state store if it is lost.
     SnapshotMissing,
     /// The replica has lost data and must not vote.
     Corrupt(&'static str),
 }
 
-/// Checks a replica's log against the applied indexes of its checkpoint and snapshot. An index of 0
-/// means that there is none.
+/// Checks that a replica's log is consistent with its checkpoint and its snapshot. `applied` and
+/// `snapshot` are the last log indexes that they contain, or 0 if they do not exist.
 ///
-/// A snapshot may be ahead of the log if the node stopped between receiving and installing it. That
-/// is not corruption: the snapshot is installed at startup, and the log continues after it. A log
-/// that has lost its tail is different, and the log store reports that itself.
+/// A snapshot may be newer than the end of the log if the node stopped between receiving and
+/// installing it. That is not corruption: the snapshot is installed at startup, and the log
+/// continues after it. If the log has lost its last entries, the log store itself reports that.
 pub(crate) fn check_integrity(
     log: &GroupLogState,
     applied: u64,

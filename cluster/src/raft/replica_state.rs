@@ -39,26 +39,32 @@ use crate::{
 
 /// The type of a group's state machine, and the receiver of its output.
 pub(crate) enum GroupKind {
-    /// The metadata group, which publishes the topology on a watch channel.
+    /// The metadata group. It publishes the cluster topology (the nodes and the placement of
+    /// replicas) on this watch channel.
     Meta(watch::Sender<Option<Arc<Topology>>>),
-    /// A shard, which sends the effects of its entries to an observer.
+    /// A shard. It notifies an observer of the changes that its log entries make, such as a newly
+    /// stored message.
     Shard {
         /// The id of the shard.
         shard: ShardId,
         /// The limits that the shard's state machine enforces.
         limits: ShardConfig,
-        /// The observer that receives the effects of applied entries.
+        /// The observer that is notified of the changes made by applied log entries, such as a
+        /// newly stored message.
         observer: Arc<dyn ShardObserver>,
     },
 }
 
-/// The origin of a log entry, which decides whether applying it produces effects.
+/// Which replica proposed a log entry. This decides whether applying the entry produces effects,
+/// the notifications that tell this node's actors what changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proposer {
-    /// This replica proposed the entry as the current leader. Its actors receive the effects.
+    /// This replica proposed the entry as the current leader. When the entry is applied, this
+    /// node's actors are notified of the changes.
     Local,
-    /// Another replica proposed the entry, or this replica did in an earlier term. No effects are
-    /// needed, because a leader acts only after applying all entries of earlier terms.
+    /// Another replica proposed the entry, or this replica proposed it in an earlier term. This
+    /// node's actors need no notification of the changes, because a leader starts to act only after
+    /// applying all entries of earlier terms.
     Remote,
 }
 
@@ -72,8 +78,8 @@ struct Inner {
     applied: AppliedState,
 }
 
-/// A replica's applied state. Entries are applied one at a time, and reads never see a partly
-/// applied entry.
+/// A replica's state machine and the data that it has built from the log. Entries are applied one
+/// at a time, and reads never see a partly applied entry.
 pub(crate) struct ReplicaState {
     group: GroupId,
     kind: GroupKind,
@@ -83,19 +89,21 @@ pub(crate) struct ReplicaState {
     inner: Mutex<Inner>,
     applied_term: watch::Sender<u64>,
     time_ms: AtomicU64,
-    /// A copy of the state machine's calendar that can be read while an entry is applied.
+    /// A copy of the state machine's mapping from the shard's clock to dates. The copy can be read
+    /// even while a log entry is being applied.
     calendar: Mutex<Arc<machine::Calendar>>,
     integrity: ReplicaIntegrity,
     write_stall: Arc<WriteStall>,
-    /// The number of unflushed bytes that this group last reported to `write_stall`.
+    /// The size of this group's changes that no checkpoint has written to disk yet, as last
+    /// reported to `write_stall`.
     unflushed_bytes: AtomicUsize,
-    /// Lock held while the group's checkpoint or snapshot is written. The value is `false` once the
-    /// replica is retired.
+    /// Lock held while the group's checkpoint or snapshot is written. The value becomes `false`
+    /// when the replica is about to be deleted, which forbids further writes.
     write_lock: tokio::sync::Mutex<bool>,
-    /// Shared lock held while blob chunks are written or deleted. The value is `false` once the
-    /// replica is retired.
+    /// Shared lock held while blob chunks are written or deleted. The value becomes `false` when
+    /// the replica is about to be deleted, which forbids further writes.
     blob_lock: RwLock<bool>,
-    /// Blobs that are no longer referenced and whose chunks are waiting to be deleted.
+    /// Blobs that the shard no longer references, and whose chunk files have not been deleted yet.
     released_blobs: Mutex<Vec<ReleasedBlob>>,
     /// The number of snapshots installed since the replica was opened.
     snapshot_installs: AtomicU64,
@@ -109,16 +117,17 @@ impl std::fmt::Debug for ReplicaState {
     }
 }
 
-/// Maximum number of released blobs queued for deletion. The periodic garbage collection deletes
-/// any others.
+/// Maximum number of unreferenced blobs that are queued for deletion. Blobs that do not fit in the
+/// queue are deleted by the periodic garbage collection.
 const MAX_RELEASED_BLOBS: usize = 65_536;
 /// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
 /// and digests are compared every 30 s by default.
 const MAX_DIGESTS: usize = 64;
-/// Shard time between two checkpoints that all replicas write at the same index. This adds one
-/// checkpoint to every ten regular ones.
+/// Interval, on the shard's clock, at which all replicas write a checkpoint at the same log index
+/// so that their data can be compared. This adds one checkpoint for every ten regular ones.
 const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
-/// Offset between the periods of consecutive shards, so that they do not checkpoint at once.
+/// Time by which each shard's periodic checkpoint for comparing replicas is shifted from that of
+/// the previous shard, so that the shards do not all write at once.
 const DIGEST_STAGGER_MS: u64 = 1100;
 
 fn load_machine(
@@ -165,8 +174,8 @@ impl ReplicaState {
         let snapshot_applied = snapshot_applied.unwrap_or_default();
         let integrity = check_integrity(&log.state(), applied.index(), snapshot_applied.index());
         if let Some(info) = snapshot.filter(|_| snapshot_applied.log_id > applied.log_id) {
-            // Align the log before installing the snapshot, so that a crash never leaves the state
-            // ahead of the log.
+            // Make the log continue from the snapshot before installing the snapshot. In the
+            // opposite order, a crash could leave the applied state ahead of the log.
             log.align_with_snapshot(snapshot_applied.log_id, applied.log_id).await?;
             let (store, snapshots) = (store.clone(), Arc::clone(&snapshots));
             let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
@@ -210,7 +219,7 @@ impl ReplicaState {
         self.integrity
     }
 
-    /// Runs `reader` on the current rows. No entry is applied while `reader` runs.
+    /// Calls `reader` with the group's current data. No log entry is applied while `reader` runs.
     pub(crate) fn read(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
         let inner = self.inner.lock();
         let rows = self.store.read();
@@ -229,7 +238,8 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the storage used by the shard's heaviest senders and by new devices.
+    /// Returns the storage that the shard uses for messages from the senders with the most data,
+    /// and from newly registered devices.
     pub(crate) fn usage(&self) -> ShardUsage {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => ShardUsage {
@@ -249,8 +259,8 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the group's row store. It lacks the changes that the state machine caches until its
-    /// next flush.
+    /// Returns the store that holds the group's rows. The store lacks recent changes that the state
+    /// machine still holds in its own cache.
     pub(crate) fn store(&self) -> &GroupState {
         &self.store
     }
@@ -265,8 +275,8 @@ impl ReplicaState {
         self.applied_term.subscribe()
     }
 
-    /// Returns the shard time at which the next message expires. Always `None` for the metadata
-    /// group.
+    /// Returns the time on the shard's clock at which the next message expires. Always returns
+    /// `None` for the metadata group.
     pub(crate) fn next_expiry(&self) -> Result<Option<u64>, Error> {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => machine.next_expiry(&self.store.read()),
@@ -274,12 +284,14 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the shard time in Unix milliseconds, or 0 for the metadata group.
+    /// Returns the time on the shard's replicated clock in Unix milliseconds, or 0 for the metadata
+    /// group.
     pub(crate) fn time_ms(&self) -> u64 {
         self.time_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns the mapping from shard time to dates.
+    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
+    /// can differ after a jump of the wall clock.
     pub(crate) fn calendar(&self) -> Arc<machine::Calendar> {
         Arc::clone(&self.calendar.lock())
     }
@@ -302,14 +314,16 @@ impl ReplicaState {
         self.snapshots.current(self.group).map_or(0, |info| info.bytes)
     }
 
-    /// Sleeps if checkpoints have fallen far behind the applied entries.
+    /// Slows down the applying of log entries. Sleeps if too many applied changes are waiting in
+    /// memory for a checkpoint.
     pub(crate) async fn throttle(&self) {
         if let Some(delay) = self.write_stall.delay() {
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Reports this group's unflushed bytes to the node's `WriteStall`.
+    /// Reports to the node's `WriteStall` how many bytes of this group's changes are waiting in
+    /// memory for a checkpoint.
     fn update_write_stall(&self, inner: &Inner) {
         let message_bytes = match &inner.machine {
             Machine::Shard(machine) => machine.unflushed_bytes(),
@@ -404,23 +418,24 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the blobs that have become unreferenced since the last call.
+    /// Removes and returns the blobs that the shard has stopped referencing since the last call.
     pub(crate) fn take_released(&self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut *self.released_blobs.lock())
     }
 
-    /// Returns the number of snapshots installed since the replica was opened.
+    /// Returns how many received Raft snapshots this replica has installed since it was opened.
     pub(crate) fn snapshot_installs(&self) -> u64 {
         self.snapshot_installs.load(Ordering::Acquire)
     }
 
-    /// Acquires the shared lock for writing and deleting the group's blob chunks. Returns `None`
-    /// once the replica is retired.
+    /// Acquires the shared lock for writing and deleting the group's blob chunks. Returns `None` if
+    /// the replica is being deleted.
     pub(crate) async fn blob_lock(&self) -> Option<RwLockReadGuard<'_, bool>> {
         Some(self.blob_lock.read().await).filter(|is_active| **is_active)
     }
 
-    /// Publishes the current topology for the metadata group, or the current time for a shard.
+    /// Makes the state machine's current state visible to other components. The metadata group
+    /// publishes the cluster topology, and a shard publishes the time on its clock.
     fn publish(&self, inner: &Inner) {
         match (&inner.machine, &self.kind) {
             (Machine::Meta(machine), GroupKind::Meta(topology)) => {
@@ -435,8 +450,9 @@ impl ReplicaState {
         }
     }
 
-    /// Freezes the changes since the last checkpoint. Returns `None` while previously frozen
-    /// changes are still being written.
+    /// Captures the changes since the last checkpoint, so that they can be written to disk while
+    /// further entries are applied. Returns `None` if previously captured changes are still being
+    /// written.
     pub(crate) fn freeze(&self) -> Result<Option<PendingCheckpoint>, Error> {
         let mut inner = self.inner.lock();
         let mut rows = self.store.write();
@@ -444,19 +460,20 @@ impl ReplicaState {
             machine.flush(&mut rows)?;
         }
         rows.set_applied(inner.applied.encode());
-        // Save the number of durable log records, so that the next start can detect a truncated
-        // log.
+        // Store the number of synced log records in the checkpoint, so that the next startup can
+        // detect a log that has lost records.
         self.store.set_log_records(self.log.durable_records());
         Ok(rows.freeze())
     }
 
-    /// Acquires the lock for writing the group's files. Returns `None` once the replica is retired.
+    /// Acquires the lock for writing the group's checkpoint or snapshot. Returns `None` if the
+    /// replica is being deleted.
     pub(crate) async fn write_lock(&self) -> Option<tokio::sync::MutexGuard<'_, bool>> {
         Some(self.write_lock.lock().await).filter(|is_active| **is_active)
     }
 
-    /// Waits for running writes and blocks all further writes, so that the replica's data can be
-    /// dropped.
+    /// Prepares the replica for deletion. Waits for running writes of checkpoints, snapshots and
+    /// blobs, and forbids further writes.
     pub(crate) async fn retire(&self) {
         *self.write_lock.lock().await = false;
         *self.blob_lock.write().await = false;
@@ -467,18 +484,23 @@ impl ReplicaState {
         self.checkpoint_and_signal(()).await
     }
 
-    /// Returns the number of the current digest period, which changes at the same entry on all
-    /// replicas. Returns `None` if digests are not compared.
+    /// Returns the number of the current period of `DIGEST_PERIOD_MS` on the shard's clock. Returns
+    /// `None` if the replicas do not compare their data.
+    ///
+    /// The number changes at the same log entry on all replicas. Each replica then writes a
+    /// checkpoint, whose hash the replicas can compare.
     pub(super) fn digest_period(&self) -> Option<u64> {
         let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
         let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
         self.log.saves_history().then_some(period)
     }
 
-    /// Starts a checkpoint at exactly the current index, and returns once the rows are frozen.
+    /// Starts writing a checkpoint of the state at exactly the last applied log index. Returns as
+    /// soon as that state is captured, while the write continues in the background.
     pub(super) async fn start_checkpoint(self: &Arc<Self>) {
         let (this, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
-        // After an error the store is in fail-safe mode, which the node reports.
+        // Ignore a checkpoint error here. The state store then stops accepting writes, and the node
+        // reports that as a disk failure.
         tokio::spawn(async move { drop(this.checkpoint_and_signal(signal).await) });
         let _ = frozen.await;
     }
@@ -503,10 +525,11 @@ impl ReplicaState {
         digests.push_back((applied.index(), digest));
     }
 
-    /// Writes a checkpoint, and drops `signal` as soon as further entries may be applied.
+    /// Writes a checkpoint. Drops `signal` as soon as the changes to write are captured, which
+    /// tells the caller that it may apply further log entries.
     async fn checkpoint_and_signal(&self, signal: impl Send) -> Result<(), Error> {
-        // Skip the checkpoint while a snapshot is being written, because the state cannot be frozen
-        // then.
+        // Skip the checkpoint while a snapshot is being written. The store can capture its changes
+        // for only one such write at a time.
         let guard = self.write_lock.try_lock().ok().filter(|is_active| **is_active);
         if guard.is_none() {
             return Ok(());
@@ -528,10 +551,11 @@ impl ReplicaState {
         self.write_snapshot_with(|_| std::future::ready(())).await
     }
 
-    /// Writes a snapshot, calling `on_frozen` with the applied state once the rows are frozen.
+    /// Writes a snapshot, and calls `on_frozen` as soon as the snapshot's contents are captured.
+    /// Its argument is the encoded last applied log id and membership.
     ///
-    /// Writing starts when the future from `on_frozen` completes. The future's output, such as a
-    /// permit, is held until the snapshot is written.
+    /// Writing to disk starts when the future from `on_frozen` completes. The future's output, such
+    /// as a semaphore permit, is held until the snapshot is written.
     pub(crate) async fn write_snapshot_with<T, F: Future<Output = T>>(
         &self,
         on_frozen: impl FnOnce(Bytes) -> F,
@@ -541,8 +565,9 @@ impl ReplicaState {
         const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
-            // Never overwrite a received snapshot that is newer than the applied state. The log is
-            // purged up to that snapshot before it is installed.
+            // Wait if a snapshot from the leader is newer than the applied state and is not
+            // installed yet. It must not be overwritten, because the log is purged up to that
+            // snapshot before the installation.
             let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
             if current <= self.applied().log_id
                 && let Some(frozen) = self.freeze().map_err(io::Error::other)?
@@ -592,7 +617,7 @@ impl Drop for ReplicaState {
 }
 
 fn retired_error() -> io::Error {
-    io::Error::other("the replica is retired and its data is being dropped")
+    io::Error::other("the replica is stopped and its data is being deleted")
 }
 
 fn unknown_entry_error() -> io::Error {

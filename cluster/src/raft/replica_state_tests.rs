@@ -92,7 +92,8 @@ fn snapshot_index(replica: &Replica) -> u64 {
     meta.last_log_id.unwrap().index
 }
 
-/// If an older snapshot replaced the received one, the log would be purged beyond every snapshot.
+/// A replica must not overwrite a snapshot from the leader with an older snapshot of its own.
+/// Otherwise some purged log entries would be in no snapshot.
 #[tokio::test(start_paused = true)]
 async fn received_snapshot_is_not_replaced_by_older_one() {
     let (ahead, behind) = (replica(17).await, replica(14).await);
@@ -123,8 +124,9 @@ async fn reopen(replica: Replica) -> Replica {
     Replica { state: Arc::new(state.unwrap()), log, snapshots, write_stall }
 }
 
-/// A node with a slow disk may stop between receiving a snapshot and installing it. It may also
-/// stop after installing the snapshot at startup, before Raft starts.
+/// A replica must open without errors if its node stopped between receiving a snapshot and
+/// installing it, as can happen on a slow disk. The test reopens it repeatedly, because the node
+/// may also stop after installing the snapshot at startup, before Raft starts.
 #[tokio::test(start_paused = true)]
 async fn restart_before_snapshot_installation_is_not_corruption() {
     let (ahead, mut behind) = (replica(17).await, replica(0).await);
@@ -149,8 +151,8 @@ async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
     assert_eq!((last, last.map(|last| last.index)), (behind.state.applied().log_id, Some(17)));
 }
 
-/// Quorum recovery aligns logs before any integrity check has run, so aligning must not hide
-/// corruption.
+/// A log that has lost entries must still be reported as corrupt after `align_with_snapshot`.
+/// Quorum recovery calls that function before any check for corruption has run.
 #[tokio::test(start_paused = true)]
 async fn truncated_log_stays_corrupt_after_receiving_snapshot() {
     let (ahead, corrupt) = (replica(17).await, replica(7).await);
@@ -209,7 +211,8 @@ async fn observer_reads_applied_message_before_checkpoint() {
         apply_message(&state, index);
     }
     assert_eq!(*counter.counts.lock(), [1, 2, 3]);
-    // Without the state machine's cache, the store shows mailboxes as of the last checkpoint.
+    // Reading the store directly bypasses the state machine's cache, so the new messages are
+    // visible there only after a checkpoint.
     let checkpointed = || queries::mailbox_counts(&state.store().read(), &mailbox(1)).unwrap();
     assert_eq!(checkpointed(), MailboxCounts::default());
     state.checkpoint().await.unwrap();
@@ -226,7 +229,8 @@ async fn apply_is_throttled_while_checkpoints_lag() {
         state.throttle().await;
         start.elapsed()
     };
-    // Simulate other groups whose unflushed bytes are exactly at the soft limit.
+    // Pretend that other groups hold exactly `SOFT_LIMIT_BYTES` of changes in memory, so that any
+    // further change causes a delay.
     write_stall.update(0, SOFT_LIMIT_BYTES);
     assert_eq!(measure_delay().await, Duration::ZERO);
     (1..=100).for_each(|index| apply_message(&state, index));
@@ -266,7 +270,8 @@ async fn busy_replicas_record_same_digest_at_same_index() {
         let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
         let replica = replica_with_kind(kind, 0).await;
         let mut machine = super::state_machine::GroupStateMachine(Arc::clone(&replica.state));
-        // One entry per minute, so the fifth entry starts a new digest period.
+        // Apply one entry per minute. With a `DIGEST_PERIOD_MS` of 5 minutes, each replica writes a
+        // checkpoint at the fifth entry.
         for index in 1..=7 {
             let commands = vec![Command::Enqueue(message(1, "alice", &format!("m{index}"), "hi"))];
             let data = EntryData(CommandBatch { time_ms: index * 60_000, commands }.encode());

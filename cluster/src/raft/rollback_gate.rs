@@ -1,5 +1,5 @@
-//! Blocks Raft traffic with a peer until the peer has confirmed that this node's disk was not
-//! rolled back.
+//! Protects Raft from a disk that was rolled back to an older state. After startup, Raft traffic
+//! with each peer is blocked until that peer has checked this node for a disk rollback.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +12,19 @@ use parking_lot::RwLock;
 
 use crate::metadata::features::Feature;
 
-/// The peers and replicas between which Raft RPCs may flow.
+/// Records which peers have checked this node for a disk rollback, and which local replicas were
+/// rolled back. This decides which Raft RPCs are allowed.
 #[derive(Debug, Default)]
 pub(crate) struct RollbackGate {
-    /// The peers that have compared this node's progress counter since the process started.
+    /// The peers that have checked this node for a disk rollback since the process started.
     pub(crate) checked_by: RwLock<BTreeSet<NodeId>>,
-    /// The incarnation of each local replica that was rolled back and must be re-seeded.
+    /// The local replicas that were rolled back to an older disk state and must be re-seeded. Maps
+    /// each group to its replica's incarnation (generation number).
     pub(crate) rolled_back: RwLock<BTreeMap<GroupId, u32>>,
 }
 
-/// One replica's view of the [`RollbackGate`].
+/// Decides whether one local replica may exchange Raft RPCs, using the disk rollback checks
+/// recorded in the [`RollbackGate`].
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaGate {
     pub(crate) gate: Arc<RollbackGate>,
@@ -30,14 +33,15 @@ pub(crate) struct ReplicaGate {
 }
 
 impl ReplicaGate {
-    /// Returns whether the replica may send RPCs to `peer` and serve RPCs from it.
+    /// Returns `true` if the disk rollback checks allow this replica to exchange Raft RPCs with
+    /// `peer`.
     pub(crate) fn allows(&self, network: &dyn Network, peer: NodeId) -> bool {
         let is_checked = self.gate.checked_by.read().contains(&peer);
         (is_checked || supports_progress_counters(network, peer) == Some(false))
             && !self.is_rolled_back()
     }
 
-    /// Returns whether the replica was rolled back.
+    /// Returns `true` if this replica's data was found to be rolled back to an older disk state.
     pub(crate) fn is_rolled_back(&self) -> bool {
         self.gate.rolled_back.read().get(&self.group) == Some(&self.incarnation)
     }

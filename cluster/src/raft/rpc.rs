@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::types::{TypeConfig, Vote};
 use crate::rpc::service_tag;
 
-/// First byte of a header that includes an incarnation. No `RpcKind` uses this code.
+/// First byte of a version 2 Raft RPC header, which also names the incarnation (generation) of the
+/// target replica. A version 1 header starts with an `RpcKind` code, and no such code has this
+/// value.
 const HEADER_V2_TAG: u8 = 0x82;
 /// Buffer space reserved for a request's header, vote and two log ids. If it is too small, the last
 /// field causes the whole buffer to be reallocated and copied.
@@ -25,8 +27,9 @@ const FRAMING_BYTES: usize = 96;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RpcTarget {
     pub(crate) group: GroupId,
-    /// The replica's incarnation. A node rejects RPCs for other incarnations, so that a re-seeded
-    /// replica is never counted as two voters.
+    /// The incarnation of the target replica, a number that increases each time the replica is
+    /// re-seeded. A node rejects RPCs for any other incarnation, so that the old and the new
+    /// replica are never counted as two voters.
     pub(crate) incarnation: u32,
 }
 
@@ -144,7 +147,8 @@ pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Byte
 
 /// Returns the sender's vote, which is the first field of vote, append and snapshot requests.
 pub(crate) fn peek_vote(request: &[u8]) -> Option<Vote> {
-    // Skip the first byte, which is the MessagePack array header.
+    // The request is a MessagePack array whose first element is the vote, so skip the 1-byte array
+    // header.
     decode::<Vote>(request.get(1..)?)
 }
 

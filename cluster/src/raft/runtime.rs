@@ -59,28 +59,32 @@ impl rand_core::TryRng for RaftRng {
     }
 }
 
-/// Granularity to which openraft's timer deadlines are rounded up.
+/// openraft's timer deadlines are rounded up to a multiple of this duration.
 ///
-/// openraft ticks each group 10 times per second, at different moments, so an idle node with 16
-/// groups would wake 160 times per second. 250 ms is half of [`MIN_HEARTBEAT_INTERVAL`], so the
-/// heartbeats of all groups fall on two shared ticks and share packets and system calls.
+/// openraft runs a timer for each group 10 times per second, at different moments. Without
+/// rounding, an idle node with 16 groups would wake 160 times per second. 250 ms is half of
+/// [`MIN_HEARTBEAT_INTERVAL`], so all groups send their heartbeats at one of two moments per
+/// interval and share packets and system calls.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(250);
 
 /// The shortest heartbeat interval that the coalesced timers support.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = TIMER_GRANULARITY.saturating_mul(2);
 
-/// Time by which a heartbeat becomes due before the timer tick that sends it. A heartbeat due
-/// exactly on the tick could miss it and wait for the next.
+/// Amount by which the Raft heartbeat interval is shortened, so that a heartbeat is already due
+/// when the shared timer fires. A heartbeat that became due at exactly that moment could miss the
+/// timer and wait for the next one.
 pub(crate) const HEARTBEAT_LEAD_TIME: Duration = Duration::from_millis(60);
 
 /// Sleeps shorter than this complete immediately. openraft sleeps for 1 µs to batch log
 /// notifications, which Tokio's timers would extend to 1 to 2 ms.
 const MIN_SLEEP: Duration = Duration::from_micros(100);
 
-/// The instant from which coalesced timer ticks are counted.
+/// The fixed instant from which openraft's timer deadlines are rounded up to multiples of
+/// `TIMER_GRANULARITY`.
 static TIMER_ORIGIN: LazyLock<TokioInstant> = LazyLock::new(TokioInstant::now);
 
-/// Rounds `deadline` up to the next timer tick.
+/// Rounds `deadline` up to a multiple of `TIMER_GRANULARITY`, so that the timers of all Raft groups
+/// fire together.
 ///
 /// Returns an instant in the past if `deadline` is less than [`MIN_SLEEP`] away. Returns `deadline`
 /// unchanged in simulations, because each simulation has its own clock.

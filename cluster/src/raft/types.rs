@@ -28,7 +28,7 @@ impl fmt::Display for EntryData {
 /// The result of applying a log entry, returned on the node that proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) enum EntryResponse {
-    /// The entry carried no commands.
+    /// The log entry had no commands, because it was a blank entry or a membership change.
     #[default]
     None,
     /// One outcome for each command of a shard's batch.
@@ -61,8 +61,10 @@ pub(crate) type StoredMembership =
     openraft::StoredMembership<CommittedLeaderId, u64, openraft::EmptyNode>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, openraft::EmptyNode>;
 
-/// Returns a replica's Raft id, made of its node id and incarnation. The incarnation ensures that a
-/// replica that lost its data never reuses an id that has voted.
+/// Returns a replica's Raft id, which combines its node id and its incarnation.
+///
+/// The incarnation is a number that increases each time the replica is re-seeded. A replica that
+/// lost its data therefore never reuses a Raft id that has already voted.
 pub(crate) fn raft_id(node: NodeId, incarnation: u32) -> u64 {
     u64::from(node.0) << 32 | u64::from(incarnation)
 }
@@ -76,7 +78,8 @@ pub(crate) fn forced_membership(
     openraft::Membership::new_with_defaults(vec![voters.clone()], learners.clone())
 }
 
-/// Returns the incarnation part of a Raft id.
+/// Returns the lower 32 bits of a Raft id: the incarnation, which increases each time the replica
+/// is re-seeded.
 pub(crate) fn incarnation_of(raft_id: u64) -> u32 {
     u32::try_from(raft_id & 0xFFFF_FFFF).expect("masked to 32 bits")
 }

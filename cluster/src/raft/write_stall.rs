@@ -1,9 +1,10 @@
-//! Throttles the applying of log entries when checkpoints fall behind.
+//! Slows down the applying of log entries when checkpoints cannot write changes to disk fast
+//! enough.
 //!
-//! Messages to many unread mailboxes each touch different pages, so they can arrive faster than
-//! checkpoints write them. When a node's unflushed bytes exceed a limit, each entry is delayed
-//! before it is applied. This also delays the responses to senders. The durability of the log is
-//! not affected.
+//! This can happen when messages go to many unread mailboxes, because each message then changes a
+//! different page of the state store. When the changes waiting in a node's memory exceed a limit,
+//! each entry is delayed before it is applied. This also delays the responses to senders. The
+//! durability of the log is not affected.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -15,23 +16,27 @@ use std::{
 pub(super) const SOFT_LIMIT_BYTES: usize = 128 * 1024 * 1024;
 /// Number of unflushed bytes at which the delay per entry reaches [`MAX_DELAY`].
 const HARD_LIMIT_BYTES: usize = 256 * 1024 * 1024;
-/// Maximum delay before an entry is applied. It limits a shard to 1 to 2 MiB/s, which is slower
-/// than checkpoints write. Senders time out after several seconds, so they still get responses.
+/// Maximum delay before a log entry is applied while checkpoints are behind.
+///
+/// At this delay a shard applies only 1 to 2 MiB/s, so the checkpoints can catch up. Senders still
+/// get responses, because their timeout is several seconds.
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// The number of bytes that all groups on a node have applied but not yet checkpointed.
+/// Counts the bytes of applied changes, over all groups on a node, that no checkpoint has written
+/// to disk yet. The count decides how long new log entries are delayed.
 #[derive(Debug, Default)]
 pub(crate) struct WriteStall(AtomicUsize);
 
 impl WriteStall {
     /// Updates the total after one group's unflushed bytes changed from `old_bytes` to `new_bytes`.
     pub(super) fn update(&self, old_bytes: usize, new_bytes: usize) {
-        // If the count shrinks, the subtraction and the addition both wrap, which gives the correct
-        // total.
+        // If `new_bytes` is less than `old_bytes`, both the subtraction and the atomic addition
+        // wrap around, which gives the correct total.
         self.0.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
-    /// Returns the delay before the next entry is applied, or `None` below the soft limit.
+    /// Returns how long to wait before applying the next log entry. Returns `None` if the changes
+    /// waiting for a checkpoint do not exceed `SOFT_LIMIT_BYTES`.
     pub(super) fn delay(&self) -> Option<Duration> {
         delay_for(self.0.load(Ordering::Relaxed))
     }

@@ -25,7 +25,8 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Interval for checking whether the node has caught up after startup.
+/// Interval for checking whether this node's replicas have caught up with their leaders after
+/// startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NO_LEADERS: &str = "waiting for leaders of all shards: `heliograph cluster status` shows which nodes are \
      missing";
@@ -81,17 +82,19 @@ impl Readiness {
         if !is_partially_available {
             return Some(reason);
         }
-        // A replica cannot catch up while its shard has no leader, but other problems still count.
+        // Some shards have no leader, and their replicas cannot catch up without one. Ignore
+        // `CatchingUp`, but redirect clients for any other problem.
         self.voter_problem()
             .filter(|problem| *problem != HealthProblem::CatchingUp)
             .map(HealthProblem::describe)
             .or_else(|| self.certificate_reason())
     }
 
-    /// Runs the checks of [`Self::not_ready_reason`] that do not depend on replicas having caught
-    /// up.
+    /// Runs most of the checks of [`Self::not_ready_reason`]. Leaves out those that require the
+    /// replicas to have caught up with their leaders.
     fn base_not_ready_reason(&self) -> Option<&'static str> {
-        // Check this first, because the other checks need a working metadata replica.
+        // Check for corrupt replicas first, because the checks below need a working metadata
+        // replica.
         if !self.replicas.corrupt.lock().is_empty() {
             return Some(
                 "a corrupt, rolled-back or diverged replica will be re-seeded when its group has a leader: see the log",
@@ -137,8 +140,8 @@ impl Readiness {
         })
     }
 
-    /// Returns `true` if a re-seeded local replica is not a voter yet. Until it is, its group
-    /// cannot afford to lose another replica.
+    /// Returns `true` if a replica on this node has been re-seeded and has not become a voter again
+    /// yet. During that time, its group cannot tolerate the loss of another replica.
     fn has_reseeding_voter(&self, topology: &Topology) -> bool {
         let local = self.membership.local_id();
         let is_reseeded = |group: &GroupId| {
@@ -159,15 +162,16 @@ impl Readiness {
             && self.replicas.all_groups().iter().all(|group| group.is_up_to_date())
     }
 
-    /// Returns the most serious problem among this node's voting replicas.
+    /// Returns the most serious health problem among this node's replicas that are Raft voters.
     ///
-    /// Learners are ignored: no majority depends on them, and they lack data by definition.
+    /// Learners are ignored. No majority depends on them, and it is normal for them to lack data.
     pub(crate) fn voter_problem(&self) -> Option<HealthProblem> {
         let topology = self.membership.topology()?;
         let mut alarms = self.health.alarms.list(self.membership.local_id().0);
-        // Missing blobs delay readiness after a start, which paces a rolling restart. Later they
-        // must not turn clients away: the node reads from other replicas, and one blob whose last
-        // copy is unreachable would otherwise take every node out of the load balancer.
+        // Missing blobs make the node not ready only until its first blob repair after startup, so
+        // that a rolling restart waits for that repair. Afterward the node stays ready, because it
+        // can read blobs from other replicas. Otherwise one blob whose last copy is unreachable
+        // would remove every node from the load balancer.
         alarms.retain(|alarm| {
             let is_checked =
                 alarm.group.is_some_and(|id| self.health.has_checked_blobs(GroupId(id)));
@@ -186,14 +190,15 @@ impl Readiness {
         problems.chain(node.problem()).min()
     }
 
-    /// Sets `has_caught_up` once all replicas have caught up after startup.
+    /// Waits until all local replicas have caught up with their leaders after startup, and then
+    /// sets `has_caught_up`.
     ///
-    /// Only a restart leaves a node behind by everything accepted during its downtime. Later lag is
-    /// ordinary replication delay and is not tracked here.
+    /// This is tracked only once. After a restart, the node lacks everything that the cluster
+    /// accepted while it was down. Any later lag is ordinary replication delay.
     pub(crate) async fn track_initial_catch_up(self: Arc<Self>) {
         while !self.all_replicas_current() {
             tokio::select! {
-                biased; // Stop waiting during shutdown.
+                biased; // Check for shutdown first, and stop waiting for the replicas in that case.
                 () = self.process.stopping.cancelled() => return,
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }

@@ -11,8 +11,9 @@ use crate::{
     membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
 };
 
-/// Quorum must be missing for this many ticks (3 s) before the alarm is raised. A process that was
-/// paused needs a moment to read the heartbeats that arrived in the meantime.
+/// Number of heartbeat intervals (3 s in total) for which a group must lack a quorum before the
+/// alarm is raised. This gives a process that was paused time to read the heartbeats that arrived
+/// in the meantime.
 const QUORUM_GRACE_TICKS: u32 = 6;
 /// A node that has just started gives its peers this long to start and connect.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -47,7 +48,8 @@ impl QuorumStatus {
     }
 }
 
-/// The state that was last logged.
+/// Remembers the quorum, leader and readiness status that was last logged, so that only changes are
+/// logged.
 #[derive(Debug, Default)]
 struct HealthMonitor {
     /// Whether the node has been ready at least once. Before that, the startup code logs its
@@ -90,7 +92,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Logs shards that have had no leader for two ticks. A normal election ends within one tick.
+    /// Logs a warning when shards have been without a leader in two consecutive checks. A normal
+    /// election finishes between two checks.
     fn check_leaders(&mut self, membership: &Membership) {
         let shards = membership.shards_without_leader();
         if shards > 0 {
@@ -120,7 +123,8 @@ impl HealthMonitor {
     }
 }
 
-/// Monitors the node until it stops.
+/// Checks quorums, shard leaders and this node's readiness once per heartbeat interval and logs any
+/// changes, until the node stops.
 pub(crate) async fn run(readiness: Arc<Readiness>) {
     let Readiness { process, membership, health, .. } = &*readiness;
     let mut monitor = HealthMonitor::default();

@@ -46,7 +46,8 @@ impl HealthProblem {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeCondition<'a> {
     pub(crate) disk_failed: bool,
-    /// Whether a sync that was requested just now did not return in time.
+    /// Whether the disk is slow to respond: a disk sync that was started for this health check did
+    /// not finish in time.
     pub(crate) sync_pending: bool,
     pub(crate) alarms: &'a [Alarm],
 }
@@ -70,7 +71,8 @@ pub(crate) struct ReplicaCondition<'a> {
     pub(crate) node: NodeCondition<'a>,
     pub(crate) group: GroupId,
     pub(crate) is_corrupt: bool,
-    /// Whether the replica has caught up, or `None` if it is not running.
+    /// Whether the replica has applied the entries that it missed during a restart or a disk stall.
+    /// `None` if the replica is not running.
     pub(crate) has_caught_up: Option<bool>,
 }
 

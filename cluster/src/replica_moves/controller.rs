@@ -26,7 +26,7 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Interval between planning runs while no replicas are moving.
+/// Interval at which the placement controller plans replica moves, while no move is in progress.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between planning runs while replicas are moving, which bounds the gap between two
 /// moves. Planning for 4,096 groups takes about 20 ms.
@@ -44,7 +44,8 @@ pub(crate) enum ControllerMessage {
     Tick,
 }
 
-/// Actor that plans replica placement. The node actor supervises it.
+/// Actor that decides which nodes should hold each group's replicas. It is supervised by
+/// `NodeActor`.
 pub(crate) struct ControllerActor;
 
 pub(crate) struct ControllerState {
@@ -58,19 +59,20 @@ pub(crate) struct ControllerState {
     leader_state: Option<LeaderState>,
 }
 
-/// Controller state that exists only while this node leads the metadata group.
+/// The state that the placement controller keeps only while this node leads the metadata group.
 struct LeaderState {
     term: u64,
-    /// The status and liveness of each node, which have not changed since `stable_since`.
+    /// For each node, its status for replica placement and whether it is live. This list last
+    /// changed at `stable_since`.
     node_statuses: Vec<(NodeId, PlacementStatus, bool)>,
     stable_since: Instant,
-    /// Groups that were moving at the last tick.
+    /// The groups whose replicas were moving between nodes when the controller last ran.
     moving: BTreeSet<GroupId>,
     completed: u32,
-    /// Whether an operator has requested an immediate rebalance.
+    /// Whether an operator has requested that replicas are rebalanced across the nodes immediately.
     rebalance_requested: bool,
-    /// The topology version at which the planner last found no work, and whether balancing was
-    /// allowed then.
+    /// Set when the planner last found no replica to move. Holds the topology version at that time,
+    /// and whether moves for load balancing were allowed.
     idle_at: Option<(u64, bool)>,
 }
 
@@ -194,7 +196,8 @@ impl LeaderState {
         }
     }
 
-    /// Records node status changes and completed moves since the last tick.
+    /// Records which nodes have changed their status and which replica moves have completed since
+    /// the controller last ran.
     fn update(&mut self, view: &ClusterView, now: Instant) {
         let node_statuses: Vec<_> =
             view.nodes.iter().map(|node| (node.id, node.status, node.is_live)).collect();

@@ -43,7 +43,8 @@ pub(crate) enum ReconcileStep {
     LeaveJoint,
     /// Replace the voters with this set.
     ChangeVoters(BTreeSet<u64>),
-    /// Report to the metadata group that the target has been reached.
+    /// Report to the metadata group that this group's Raft membership now matches its planned
+    /// replicas.
     ReportSettled,
 }
 
@@ -69,8 +70,8 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     let members = || voters.union(&observed.learners).copied();
     let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
     if !observed.is_committed || members().any(is_newer) {
-        // A member with a newer incarnation than the placement version means that the local
-        // metadata is stale.
+        // Wait until the membership is committed. Also wait if a member was created by a newer
+        // placement version than `desired`, because this node's metadata is then out of date.
         return ReconcileStep::Wait;
     }
     let (target, learners) = (raft_ids(&desired.target), raft_ids(&desired.learners));
@@ -102,7 +103,8 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     if incoming.iter().all(|id| observed.is_caught_up(*id)) {
         return ReconcileStep::ChangeVoters(target);
     }
-    // A re-seeded replica replaces its previous incarnation without waiting for other learners.
+    // Some new replicas are still catching up. A re-seeded replica that has caught up need not wait
+    // for them, and replaces the old voter on its own node now.
     let mut next_voters = voters.clone();
     for id in incoming.iter().filter(|id| observed.is_caught_up(**id)) {
         if let Some(previous) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {

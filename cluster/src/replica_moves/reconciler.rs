@@ -25,11 +25,13 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Interval between ticks while no replicas are moving. It is also the delay before an unconfirmed
-/// step is retried.
+/// Interval at which the reconciler checks the groups that this node leads, while no replicas are
+/// moving. It is also the delay before the reconciler retries a membership change that has had no
+/// visible effect.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between ticks while replicas are moving. It is short because each move takes three
-/// steps, and removing a node can take 100 moves.
+/// Interval at which the reconciler checks the groups that this node leads, while replicas are
+/// moving. It is short because each replica move takes three steps, and removing a node can take
+/// 100 moves.
 const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of locally led groups whose new replicas catch up concurrently. Each catch-up
 /// loads this node's disk and network. Allowing two keeps one slow replica from stalling the rest.
@@ -44,7 +46,8 @@ pub(crate) enum ReconcilerMessage {
     Tick,
 }
 
-/// Actor that carries out Raft membership changes. The node actor supervises it.
+/// Actor that changes the Raft membership of the groups that this node leads. It is supervised by
+/// `NodeActor`.
 pub(crate) struct ReconcilerActor;
 
 pub(crate) struct ReconcilerState {
@@ -120,8 +123,9 @@ impl ReconcilerState {
             }
             let Some(desired) = topology.placement_of(group.id) else { continue };
             let step = reconcile::next_step(desired, &observe_membership(&group));
-            // Catch-ups in progress count toward the limit. Groups are visited in a fixed order, so
-            // earlier groups get the slots first.
+            // Limit the number of shards whose new replicas catch up at the same time, counting
+            // those that have already started. Groups are visited in a fixed order, so the earlier
+            // groups go first.
             let is_catching_up =
                 matches!(step, ReconcileStep::CatchUp | ReconcileStep::AddLearners(_));
             if is_catching_up && group.id != METADATA_GROUP {
@@ -136,8 +140,9 @@ impl ReconcilerState {
         }
     }
 
-    /// Requests a re-seed of a replica that has lost acknowledged log entries. The replica is
-    /// reported repeatedly until then, so duplicate requests are skipped.
+    /// Asks the metadata group to re-seed a follower that has lost log entries after acknowledging
+    /// them. The follower is detected repeatedly until it is re-seeded, so this function skips
+    /// duplicate requests.
     fn request_reseed(&self, group: GroupId, replica: u64) {
         if !self.reseed_requested.lock().insert((group, replica)) {
             return;
@@ -162,7 +167,8 @@ impl ReconcilerState {
         });
     }
 
-    /// Runs one step in its own task, because the step may block waiting for a quorum.
+    /// Runs one step of a membership change in its own task, because the step may have to wait for
+    /// a quorum.
     fn spawn_step(&self, group: Arc<RaftGroup>, desired: Placement, step: ReconcileStep) {
         tracing::info!(group = group.id.0, ?step, "starting membership change step");
         self.in_flight.lock().insert(group.id);
@@ -207,10 +213,11 @@ impl StepExecutor {
         })
     }
 
-    /// Executes a step and returns `true` if the next tick will see its effect.
+    /// Carries out one step of a membership change. Returns `true` if the next step can be planned
+    /// immediately.
     ///
-    /// Returns `false` after a failure, and after `ReportSettled`, which reaches the local metadata
-    /// replica with a delay.
+    /// Returns `false` after a failure. Also returns `false` after `ReportSettled`, because the
+    /// local metadata replica shows its effect only after a delay.
     async fn execute_step(
         &self,
         group: &Arc<RaftGroup>,
@@ -235,7 +242,8 @@ impl StepExecutor {
             ReconcileStep::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
             ReconcileStep::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
             ReconcileStep::ChangeVoters(ids) => {
-                // Replicas may have become unhealthy since the controller chose the target.
+                // Check again that the new voters have a healthy majority. Replicas may have become
+                // unhealthy since the placement controller planned this change.
                 let next: Vec<_> = ids.iter().copied().map(node_of).collect();
                 let change = VoterChange { group: group.id, placement: desired, next: &next };
                 if self.voter_check.check(&[change]).await != [true] {
@@ -259,7 +267,8 @@ impl StepExecutor {
             }
             _ => None,
         };
-        // A demoted voter of the metadata group stays as a learner. In a shard it is removed.
+        // A voter that is removed from the metadata group stays in that group as a learner. A voter
+        // that is removed from a shard leaves the group entirely.
         let retain_as_learner = group.id == METADATA_GROUP;
         let changed = group.raft.change_membership(change, retain_as_learner).await;
         if let Err(error) = &changed {

@@ -21,30 +21,36 @@ use crate::{
     shard::local_shards::LocalShards,
 };
 
-/// A request to the node actor to start, stop or re-seed replicas.
+/// A request to start, stop or re-seed replicas on this node. `NodeActor` handles these requests.
 pub(crate) enum ReplicaRequest {
     /// Reconciles the local replicas with the metadata.
     Tick,
-    /// Opens the stored metadata replica with this incarnation and replies with the result.
+    /// Opens the metadata replica that is stored on disk and replies with the result. The number is
+    /// the replica's incarnation (generation).
     ///
-    /// Only the node actor starts and stops replicas. Two Raft instances of one replica would share
-    /// an identity and a log.
+    /// Only `NodeActor` starts and stops replicas. This prevents two Raft instances of one replica,
+    /// which would share an identity and a log.
     OpenMetadata(u32, oneshot::Sender<Result<(), NodeFailure>>),
-    /// Starts the metadata replica with this incarnation, replacing any older incarnation.
+    /// Starts the metadata replica with this incarnation (generation number). A local metadata
+    /// replica with a lower incarnation is deleted first.
     StartMetadata(u32),
-    /// Re-seeds the corrupt replica of this group and incarnation. The incarnation keeps a late
-    /// report from affecting a replica that was already re-seeded.
+    /// Re-seeds the corrupt replica of this group. The number is the replica's incarnation, which
+    /// increases with each re-seed. It keeps a late request from affecting a replica that was
+    /// already re-seeded.
     Reseed(GroupId, u32),
-    /// Stops the running replica of this group and incarnation, and has it re-seeded.
+    /// Stops the local replica of this group and requests that it is re-seeded, because it was
+    /// rolled back or has diverged. The number is the replica's incarnation (generation).
     Quarantine(GroupId, u32, QuarantineReason),
 }
 
 /// The reason why a replica with intact files must be re-seeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QuarantineReason {
-    /// The disk was rolled back, so the replica has forgotten votes and entries.
+    /// The disk was rolled back to an older state, so the replica has lost some of its Raft votes
+    /// and log entries.
     Rollback,
-    /// The replica has state that the majority lacks. A copy is saved first.
+    /// The replica has data that the majority of its group does not have. A copy of the replica is
+    /// saved before it is re-seeded.
     Divergence,
 }
 
@@ -53,7 +59,8 @@ pub(crate) struct Replicas {
     pub(crate) stores: Stores,
     pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<RaftGroup>>>,
     pub(crate) shards: Arc<LocalShards>,
-    /// The incarnation of each corrupt replica that is waiting to be re-seeded.
+    /// The corrupt local replicas that are waiting to be re-seeded. Maps each group to its
+    /// replica's incarnation (generation number).
     pub(crate) corrupt: Mutex<BTreeMap<GroupId, u32>>,
     /// The actor that starts and stops local replicas.
     pub(crate) node_actor: OnceLock<ActorRef<ReplicaRequest>>,
@@ -89,8 +96,8 @@ impl Replicas {
         self.stores.failure().is_none()
     }
 
-    /// Deletes all local data of a stopped group. The log is deleted last, so that a restart can
-    /// resume an interrupted deletion.
+    /// Deletes all data that this node stores for a group whose replica is stopped. The log is
+    /// deleted last, so that the node can resume an interrupted deletion after a restart.
     pub(crate) async fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
         let Stores { state, snapshots, blobs, .. } = self.stores.clone();
         spawn_blocking(move || {

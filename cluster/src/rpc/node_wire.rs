@@ -18,8 +18,8 @@ const VERSION: u8 = 1;
 pub(crate) enum NodeRequest {
     /// Requests the peer's bootstrap state. Sent by a node with an empty disk.
     Probe,
-    /// Requests admission to the cluster and the caller's metadata incarnation. Sent to the
-    /// metadata leader.
+    /// Requests admission to the cluster. Sent to the metadata leader. The response tells the
+    /// caller which incarnation (generation) of the metadata replica to run.
     Join {
         /// The id of the caller's data directory.
         #[serde(with = "serde_bytes")]
@@ -45,7 +45,8 @@ pub(crate) enum NodeResponse {
     NotLeader(Option<NodeId>),
     /// The [`NodeRequest::Join`] succeeded, and the caller is a member.
     Joined {
-        /// The incarnation of the caller's metadata replica.
+        /// The incarnation that the joining node must use for its metadata replica. This number
+        /// increases each time the replica is re-seeded.
         metadata_incarnation: u32,
     },
     /// The outcome of a [`NodeRequest::Propose`], or the reason for rejecting a
@@ -67,12 +68,13 @@ pub(crate) enum NodeResponse {
 pub(crate) enum ProbeResult {
     /// The node has never been part of a cluster.
     Empty,
-    /// The node has a metadata log but no topology yet.
+    /// The cluster is being bootstrapped. The responding node's metadata log is initialized, but
+    /// the node does not know the cluster's topology yet.
     Forming,
-    /// The cluster is bootstrapped, and the caller has not been admitted.
+    /// The cluster already exists, and has not admitted the requesting node as a member.
     Formed,
-    /// The cluster is bootstrapped, and the caller was already admitted, so it must present its
-    /// original storage id.
+    /// The cluster already exists, and admitted the requesting node earlier. To rejoin, that node
+    /// must present the id of its original data directory.
     #[serde(rename = "AskerAdmitted")]
     CallerAdmitted,
 }
@@ -89,10 +91,10 @@ pub(crate) struct Heartbeat {
     pub(crate) suspects: BTreeSet<NodeId>,
     /// The sender's own status.
     pub(crate) info: HeartbeatInfo,
-    /// The metadata version that the sender has applied.
+    /// The version of the cluster metadata that the sender has applied.
     ///
-    /// It is 0 and omitted until `Feature::HeartbeatMetadataIndex` is enabled, because the previous
-    /// release cannot decode it.
+    /// Until `Feature::HeartbeatMetadataIndex` is enabled, the value is 0 and is left out of the
+    /// encoded heartbeat. The previous release cannot decode this field.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) metadata_version: u64,
 }
@@ -102,7 +104,8 @@ pub(crate) struct Heartbeat {
 pub(crate) struct HeartbeatInfo {
     /// Random id of the node's current process.
     pub(crate) boot_id: u64,
-    /// Process uptime in milliseconds. Resume tickets for the node expire by this clock.
+    /// The uptime of the node's process in milliseconds. Peers use it to set the expiry of the
+    /// tickets with which redirected clients reconnect to this node.
     pub(crate) uptime_ms: u64,
     /// The node's readiness to serve clients and lead groups.
     pub(crate) status: PeerStatus,

@@ -1,4 +1,5 @@
-//! Sends relay traffic to peers, with the relay service tag and on each shard's lane.
+//! Sends the relay's requests and notices to other nodes. Each message starts with the relay's
+//! service tag, and travels on the QUIC stream (lane) assigned to its shard.
 
 use std::{fmt, sync::Arc};
 
@@ -25,8 +26,8 @@ impl PeerClient {
         Self { network }
     }
 
-    /// Sends a request to node `to` on the shard's lane. Build `request` with
-    /// [`PeerClient::buffer`].
+    /// Sends a request to node `to` on the QUIC stream assigned to `shard`, and returns the
+    /// response. Build `request` with [`PeerClient::buffer`].
     pub(crate) async fn call(
         &self,
         to: NodeId,
@@ -37,8 +38,8 @@ impl PeerClient {
         self.network.call(to, lane(shard), request, deadline).await
     }
 
-    /// Sends a best-effort notice to node `to` on the shard's lane. Build `payload` with
-    /// [`PeerClient::buffer`].
+    /// Sends a one-way message to node `to` on the QUIC stream assigned to `shard`. Delivery is not
+    /// guaranteed. Build `payload` with [`PeerClient::buffer`].
     pub(crate) fn notify(
         &self,
         to: NodeId,

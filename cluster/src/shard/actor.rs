@@ -30,8 +30,11 @@ use crate::{
     watch,
 };
 
-/// Maximum number of pending commands per shard. Further commands are rejected as overloaded. This
-/// is twice the room for one full entry in flight and one being filled.
+/// Maximum number of commands per shard that are queued or being replicated. Further commands are
+/// rejected as overloaded.
+///
+/// The value equals four full Raft entries. That is twice the space needed for one entry in flight
+/// and one being filled.
 const MAX_QUEUED_COMMANDS: usize = 16 * 1024;
 /// Maximum number of commands per Raft entry. Applying 4,096 takes a few milliseconds on each
 /// replica.
@@ -39,15 +42,19 @@ const MAX_ENTRY_COMMANDS: usize = 4096;
 /// Maximum bytes per Raft entry. 1 MiB is 25% of a transport frame and takes 5 ms to write at 200
 /// MB/s.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024;
-/// Time that a batch of only acknowledgments waits for other commands. With 5 ms of batching on the
-/// client's node, the total delay is at most 20 ms.
+/// Time for which a batch that contains only message acknowledgments waits for other commands to
+/// share its Raft entry. The client's node also batches acknowledgments for 5 ms, so the total
+/// delay is at most 20 ms.
 const ACK_LINGER: Duration = Duration::from_millis(15);
 /// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of messages that one command expires, which keeps the entry fast to apply.
 const EXPIRE_BATCH_SIZE: u32 = 512;
-/// Maximum age of an idle shard's replicated time before its leader writes an entry. It is far
-/// below 1 hour, so that the next leader does not mistake idle time for a clock jump.
+/// Maximum time between two log entries of an idle shard. The leader writes these entries to
+/// advance the shard's replicated clock.
+///
+/// The value is far below 1 hour, so that the next leader does not mistake the idle time for a jump
+/// of the wall clock.
 const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
 /// Messages for a shard actor.
@@ -58,14 +65,15 @@ pub(crate) enum ShardMessage {
     EntryCompleted,
     /// The response to the entry in flight does not match its commands.
     EntryMismatched,
-    /// A batch delay has elapsed. The number is the count of proposed entries when the delay
-    /// started.
+    /// The wait for more commands to join the next Raft entry has ended. The number is how many
+    /// entries had been proposed when the wait began, which reveals an outdated timer.
     DelayElapsed(BatchDelay, u64),
     /// Checks for expired data and clock jumps.
     Tick,
 }
 
-/// Actor that batches and proposes one shard's commands. The node actor supervises it.
+/// Actor that collects one shard's commands into batches and proposes each batch as a Raft entry.
+/// It is supervised by `NodeActor`.
 pub(crate) struct ShardActor;
 
 /// Startup arguments of a shard actor.
@@ -79,9 +87,10 @@ pub(crate) struct ShardArguments {
 /// The reason why queued commands are not proposed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchDelay {
-    /// The queue holds only acknowledgments and waits for other commands to share the entry.
+    /// All queued commands are message acknowledgments. They wait for other commands, so that they
+    /// do not need a Raft entry of their own.
     AckLinger,
-    /// The queue waits to reach the expected batch size.
+    /// The queued commands wait until there are as many as the next Raft entry is expected to hold.
     FillBatch,
 }
 
@@ -98,7 +107,8 @@ pub(crate) struct ShardState {
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
     queue: VecDeque<PendingCommand>,
-    /// Number of queued commands that must not linger, which is all except acknowledgments.
+    /// The number of queued commands that are not message acknowledgments. Only acknowledgments may
+    /// be delayed by `ACK_LINGER`.
     urgent: usize,
     proposal: ProposalState,
     batch_policy: BatchPolicy,
@@ -226,8 +236,8 @@ impl ShardState {
             if clock.action.is_some() {
                 tracing::warn!(shard = self.shard.0, "clock jump has lasted a day, confirming it");
             }
-            // The clock command goes first, so that the other commands count as written after the
-            // jump.
+            // Put the command that records the wall clock jump first in the batch, so that the
+            // other commands count as written after the jump.
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
@@ -267,7 +277,8 @@ impl ShardState {
         (commands, responders)
     }
 
-    /// On the leader, writes an entry if data is due to expire or the time needs to be recorded.
+    /// Runs the periodic work of the shard. On the leader, proposes a log entry if data must
+    /// expire, or if the shard's replicated clock must be updated.
     fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
         self.time.update_alarm();
         let leadership = self.group.current_leadership();
@@ -299,13 +310,15 @@ impl ShardState {
 
 type Responder = (oneshot::Sender<Result<Outcome, ProposeError>>, OwnedSemaphorePermit);
 
-/// Returns the reply slot for a command that the actor proposes itself. The outcome is discarded.
+/// Returns a `Responder` that discards the outcome, for a command that the shard actor proposes
+/// itself.
 fn detached_responder() -> Responder {
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
     (oneshot::channel().0, permit.expect("a new semaphore has its permit"))
 }
 
-/// Sends each caller its outcome and returns the message for the shard actor.
+/// Sends the outcome of each command in a completed Raft entry to the command's caller. Returns the
+/// message that tells the shard actor how the entry ended.
 fn respond_all(
     responders: Vec<Responder>,
     result: Result<EntryResponse, ProposeError>,
@@ -394,8 +407,9 @@ impl ShardBackend for RaftShard {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         };
-        // Hold the permit until the command is queued. A voter change that pauses blob commands is
-        // then ordered after this one.
+        // If the command references a blob, hold `blob_guard` until the command is queued. A change
+        // of voters, which pauses such commands, then cannot start before this command is in the
+        // queue.
         let blob_guard = command.references_blob().then(|| self.group.blob_permit());
         if matches!(blob_guard, Some(None)) {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));

@@ -1,7 +1,7 @@
-//! Pauses a shard's messages to other shards while a backup takes its consistent cut.
+//! Pauses a shard's messages to other shards while a backup captures the state of all shards.
 //!
-//! A pause ends early if it expires or the shard's leader changes. Releasing the barrier reports
-//! whether the pause lasted.
+//! A pause ends early if it expires or if the shard's leader changes. When the backup ends the
+//! pause, it learns whether the pause was in effect the whole time.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,28 +10,30 @@ use tokio::time::Instant;
 
 use super::handle::Fence;
 
-/// Maximum duration of a backup pause. Freezing all groups takes tens of milliseconds, or longer on
-/// a busy disk. Messages to mailboxes are never paused.
+/// Maximum time for which a backup may pause the messages between shards. Capturing the state of
+/// all groups takes tens of milliseconds, or longer on a busy disk. Messages to mailboxes are never
+/// paused.
 pub(crate) const BARRIER_TTL: Duration = Duration::from_secs(10);
 
-/// The shards whose outbox is paused for a backup, each with the leader's term and the expiry time.
+/// The shards that have stopped sending messages to other shards for a backup. Each pause is stored
+/// with the leader's term and the time at which it expires.
 #[derive(Debug, Default)]
 pub(crate) struct BackupBarrier(Mutex<BTreeMap<crate::model::ShardId, (u64, Instant)>>);
 
 impl BackupBarrier {
-    /// Pauses the shard's outbox for up to `BARRIER_TTL`.
+    /// Stops the shard from sending messages to other shards, for at most `BARRIER_TTL`.
     pub(crate) fn acquire(&self, fence: Fence, now: Instant) {
         self.0.lock().insert(fence.shard, (fence.term, now + BARRIER_TTL));
     }
 
-    /// Resumes the shard's outbox. Returns `true` if the pause had not expired and the term is
-    /// unchanged.
+    /// Lets the shard send messages to other shards again. Returns `true` if the pause was still in
+    /// effect, which means that it had not expired and the leader's term is unchanged.
     pub(crate) fn release(&self, fence: Fence, now: Instant) -> bool {
         let entry = self.0.lock().remove(&fence.shard);
         entry.is_some_and(|(term, expires_at)| term == fence.term && now < expires_at)
     }
 
-    /// Returns `true` if the shard's outbox is paused.
+    /// Returns `true` if a backup has currently paused the shard's messages to other shards.
     pub(crate) fn is_held(&self, fence: Fence, now: Instant) -> bool {
         let entries = self.0.lock();
         entries

@@ -1,8 +1,10 @@
-//! Adaptive group commit for Raft proposals.
+//! Decides how long a shard collects commands before it proposes them as one Raft entry (adaptive
+//! group commit).
 //!
-//! A Raft entry costs about the same (two RPCs, three fsyncs, about 20 wake-ups) for one command or
-//! a hundred. Busy clients send again as soon as they get a response. The expected size of the next
-//! batch is therefore the size of the last one plus the commands queued while it was in flight.
+//! A Raft entry costs about the same for one command as for a hundred: two RPCs, three fsyncs and
+//! about 20 task wake-ups. Busy clients send their next command as soon as they get a response. The
+//! next batch is therefore expected to be as large as the last batch plus the commands that arrived
+//! while it was replicated.
 //!
 //! The shard waits 1 to 5 ms for that many commands. An idle shard proposes immediately.
 
@@ -15,7 +17,8 @@ const MIN_LINGER: Duration = Duration::from_millis(1);
 /// Maximum time to wait for a batch to fill. It equals the 5 ms for which nodes batch
 /// acknowledgments.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// A batch counts as full if at most 1/16 of the expected commands are missing.
+/// A batch is proposed without further waiting once at most 1/16 of the expected number of commands
+/// has not arrived yet.
 const STRAGGLER_DIVISOR: usize = 16;
 
 /// Estimates the size of a shard's next batch and the time to wait for it.
@@ -61,8 +64,10 @@ impl BatchPolicy {
         queued >= self.expected - self.expected / STRAGGLER_DIVISOR
     }
 
-    /// Returns the time to wait for the batch to fill. It follows the last entry's latency, because
-    /// responses and follow-up requests pass through the same queues.
+    /// Returns how long to wait for more commands before proposing a batch.
+    ///
+    /// The wait is based on the latency of the last Raft entry. The responses to clients and their
+    /// next requests pass through the same queues as that entry, so they take a similar time.
     pub(crate) fn linger(&self) -> Duration {
         self.latency.clamp(MIN_LINGER, MAX_LINGER)
     }
@@ -113,7 +118,8 @@ mod tests {
         let mut policy = BatchPolicy::new(Instant::now());
         complete_entry(&mut policy, 64, 0, MIN_LINGER);
         assert!(!policy.is_full(1));
-        // The batch delay expired with only one command queued.
+        // Simulate a wait that ended with only one command queued. The policy must then stop
+        // waiting for large batches.
         complete_entry(&mut policy, 1, 0, MIN_LINGER);
         assert!(policy.is_full(1));
     }

@@ -13,7 +13,8 @@ use crate::{
     watch,
 };
 
-/// A leader's fencing token. Effects carry it, and receivers drop effects from an older term.
+/// A fencing token that identifies a shard's leader by its term. The leader attaches the token to
+/// the notifications that it sends, and receivers ignore notifications from an older term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Fence {
     /// The shard's id.
@@ -38,13 +39,16 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn fence(&self) -> Option<Fence>;
     /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
-    /// Returns the applied shard time, in milliseconds since the Unix epoch.
+    /// Returns the time on the shard's replicated clock as of the last applied log entry, in
+    /// milliseconds since the Unix epoch.
     fn time_ms(&self) -> u64;
-    /// Returns the shard time that the leader would give its next entry.
+    /// Returns the current time on the shard's replicated clock, which is the timestamp that the
+    /// leader would give its next log entry.
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
-    /// Returns the mapping from shard time to the dates that clients see.
+    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
+    /// can differ after a jump of the wall clock.
     fn calendar(&self) -> Arc<Calendar> {
         Arc::default()
     }
@@ -54,7 +58,8 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
     /// Returns the storage used by the heaviest senders and by new devices.
     fn usage(&self) -> ShardUsage;
-    /// Returns the storage used by each of the given senders.
+    /// Returns the storage that each sender's messages use in this shard. `senders` holds the
+    /// hashes of the sender ids.
     fn usage_by_sender(
         &self,
         senders: &[u64],
@@ -122,18 +127,21 @@ impl ShardHandle {
         result.expect("the backend runs the reader before it returns")
     }
 
-    /// Returns the applied shard time, in milliseconds since the Unix epoch.
+    /// Returns the time on the shard's replicated clock as of the last applied log entry, in
+    /// milliseconds since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.0.time_ms()
     }
 
-    /// Returns the shard time that the leader would give its next entry. The applied time can be as
-    /// old as the last entry.
+    /// Returns the current time on the shard's replicated clock, which is the timestamp that the
+    /// leader would give its next log entry. Unlike `time_ms`, this value also advances between
+    /// entries.
     pub fn now_ms(&self) -> u64 {
         self.0.now_ms()
     }
 
-    /// Returns the mapping from shard time to the dates that clients see.
+    /// Returns the mapping from the shard's replicated clock to the dates that clients see. The two
+    /// can differ after a jump of the wall clock.
     pub fn calendar(&self) -> Arc<Calendar> {
         self.0.calendar()
     }
@@ -155,10 +163,11 @@ impl ShardHandle {
         self.0.usage()
     }
 
-    /// Returns the storage used by each sender, given the hashes of their ids.
+    /// Returns the storage that each sender's messages use in this shard. `senders` holds the
+    /// hashes of the sender ids.
     ///
     /// # Errors
-    /// Returns a storage error if the rows cannot be read.
+    /// Returns a storage error if the shard's data cannot be read.
     pub fn usage_by_sender(
         &self,
         senders: &[u64],

@@ -24,18 +24,21 @@ pub(crate) struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Returns `true` if the command is an acknowledgment, which may wait for a later entry.
+    /// Returns `true` if the command acknowledges messages. Such a command may be delayed, so that
+    /// it can share a Raft entry with other commands.
     pub(crate) fn can_linger(&self) -> bool {
         matches!(self.command, Command::Acknowledge { .. })
     }
 
     pub(crate) fn reject(self, error: ProposeError) {
-        // The caller may have timed out.
+        // Ignore a failure to send the error, because the caller may have timed out and stopped
+        // waiting.
         let _ = self.reply.send(Err(error));
     }
 
-    /// Confirms acknowledgments without replicating them if that test fault is injected. Otherwise
-    /// returns the command unchanged.
+    /// Simulates a bug for tests. If `InjectedBug::AcksNotReplicated` is enabled, reports an
+    /// acknowledgment as successful without replicating it, and returns `None`. Otherwise returns
+    /// the command unchanged.
     pub(crate) fn apply_injected_fault(self) -> Option<Self> {
         use heliograph_storage::injected_bug::InjectedBug;
         match &self.command {

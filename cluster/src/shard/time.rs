@@ -1,7 +1,8 @@
-//! Shard time on the leader.
+//! Provides the timestamps that a shard's leader gives its log entries. These timestamps form the
+//! shard's replicated clock (*shard time*).
 //!
-//! Each term has a [`ShardClock`] that is driven by the clocks of this node and its peers. The
-//! leader also records wall clock jumps in the shard and raises the clock jump alarm.
+//! In each term, the leader uses a [`ShardClock`] that follows the clocks of this node and its
+//! peers. If the wall clock jumps, the leader records the jump in the shard and raises an alarm.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ use crate::{
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 
-/// The source of shard time for a shard that this node leads.
+/// Provides the current time on the replicated clock of a shard that this node leads.
 pub(crate) struct ShardTime {
     process: Arc<Process>,
     membership: Arc<Membership>,
@@ -34,7 +35,8 @@ pub(crate) struct ShardTime {
 struct TermClock {
     number: u64,
     clock: ShardClock,
-    /// Whether the time was read since this node applied the first entry of the term.
+    /// Whether the shard's clock has been read since this node became the active leader in this
+    /// term.
     is_initialized: bool,
 }
 
@@ -95,16 +97,16 @@ impl ShardTime {
         }
     }
 
-    /// Returns the current shard time.
+    /// Returns the current time on the shard's replicated clock, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.advance(&WallClocks::read(&self.process, &self.membership))
     }
 
-    /// Returns the shard time for the next entry, and the clock command that must come first in it,
-    /// if any.
+    /// Returns the timestamp for the shard's next log entry. Also returns a `ClockCommand` if the
+    /// entry must start with one.
     ///
-    /// A command is needed if the wall clock has jumped, has jumped back, or has kept its new time
-    /// for a day.
+    /// That command is needed in three cases: the wall clock has jumped, it has returned from a
+    /// jump, or a jump has lasted a day and must be confirmed.
     pub(crate) fn next_entry_time(&self) -> (u64, Option<ClockCommand>) {
         let clocks = WallClocks::read(&self.process, &self.membership);
         let time_ms = self.advance(&clocks);
@@ -122,7 +124,8 @@ impl ShardTime {
         (time_ms, command.filter(|_| self.membership.is_feature_enabled(Feature::ClockJumps)))
     }
 
-    /// Raises or clears the shard's alarm. Only the leader reports a jump.
+    /// Raises or clears the alarm for a large difference between the wall clock and the shard's
+    /// date. Only the shard's leader raises this alarm.
     pub(crate) fn update_alarm(&self) {
         if self.group.current_leadership().role != Role::Leader {
             return self.clear_alarm();
@@ -154,7 +157,8 @@ impl ShardTime {
             *term = TermClock { number: leadership.term, clock, is_initialized: false };
         }
         term.clock.propose(ClockReadings { monotonic_ms, offset_ms, ..clocks.readings() });
-        // Entries of earlier terms may have been applied since the term began.
+        // The leader's clock must not be behind the last applied entry. Entries of earlier terms
+        // may have been applied after the clock for this term was created.
         term.clock.advance_to(applied_ms);
         if leadership.role == Role::Leader
             && !std::mem::replace(&mut term.is_initialized, true)
@@ -166,10 +170,12 @@ impl ShardTime {
         term.clock.time_ms()
     }
 
-    /// Returns whether the gap up to `wall_ms` may be idle time under a leader of release 0.2.
+    /// Returns `true` if the shard's clock may be behind `wall_ms` only because the shard was idle
+    /// under a leader of release 0.2.
     ///
-    /// Those leaders write nothing to an idle shard, so its time can be days old during an upgrade.
-    /// They do expire data on time. A gap in which nothing is due is therefore safe to close.
+    /// Such leaders write no entries to an idle shard, so during an upgrade the shard's clock can
+    /// be days behind. They do expire data on time. If no data expires before `wall_ms`, it is
+    /// therefore safe to advance the clock to `wall_ms`.
     fn may_have_idled_until(&self, wall_ms: u64) -> bool {
         let is_upgrading = self.membership.topology().is_some_and(|topology| {
             !features::is_bootstrapping(&topology) && !topology.has_feature(Feature::ClockJumps)
@@ -179,7 +185,8 @@ impl ShardTime {
     }
 }
 
-/// Returns the alarm's text. The size is rounded, so that all shards report the same text.
+/// Returns the text of the alarm for a wall clock jump. The size of the jump is rounded, so that
+/// all shards report the same text.
 fn describe_jump(skew_ms: i64, is_adjustable: bool) -> String {
     const HOUR_MS: u64 = 60 * 60 * 1000;
     let size = match (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS {

@@ -163,8 +163,9 @@ fn simulate_failure(view: &ClusterView, dead: &BTreeSet<NodeId>) -> FailoverStat
     let mut detectors = connected_detectors(view.nodes.len() as u16, now);
     detectors.retain(|id, _| !dead.contains(id));
     let survivors: Vec<NodeId> = detectors.keys().copied().collect();
-    // Each broken tripwire triggers an extra heartbeat to all peers. The last heartbeat lists all
-    // suspects.
+    // Each time a node detects the closed connection of a failed node, it sends an extra heartbeat
+    // to all peers. Only its last heartbeat needs to be delivered here, because that one lists all
+    // failed nodes.
     let mut sent = 0;
     let mut heartbeats = BTreeMap::new();
     for (id, detector) in &mut detectors {
@@ -238,8 +239,8 @@ fn simulate_repair(mut view: ClusterView, dead: &BTreeSet<NodeId>) -> (usize, us
         }
         moves += steps.len();
         for step in steps {
-            // Assume that each move settles within one round. The real time is the group's size
-            // divided by the copy rate.
+            // Assume that each replica move completes within one round. In a real cluster, a move
+            // takes the group's size divided by the copy rate.
             let group = &mut view.groups[step.group.0 as usize];
             group.voters.clone_from(&step.target);
             group.target = step.target;
