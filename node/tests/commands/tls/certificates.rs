@@ -22,10 +22,10 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let token = dir.path().join("token");
     let status = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = utf8(&support::heliograph(&status).stdout);
-    let reports_expiry_in = |days: u8| {
-        status.contains(&format!("expires in {days} days: renew it (if init-tls issued it"))
+    let reports_expiry_in = |time: &str| {
+        status.contains(&format!("expires in {time}: renew it (if init-tls issued it"))
     };
-    assert!(reports_expiry_in(1) || reports_expiry_in(2), "{status}");
+    assert!(reports_expiry_in("1 day") || reports_expiry_in("2 days"), "{status}");
     let connects = |nodes: &[TlsNode]| -> f64 {
         nodes.iter().map(|node| node.metric("heliograph_transport_connects_total")).sum()
     };
