@@ -799,137 +799,76 @@ mod tests {
 
     #[test]
     fn invalid_values_are_rejected_with_fix() {
+        let edit = |from: &str, to: &str| minimal_config().replace(from, to);
         let cases = [
+            (edit("0a0b0c0d0e0f", ""), "`cluster.id` must be 32 hexadecimal digits"),
+            (edit("id = 2\n", "id = 4\n"), "`node.id` is 4, which is not in `cluster.members`"),
             (
-                minimal_config().replace("0a0b0c0d0e0f", ""),
-                "`cluster.id` must be 32 hexadecimal digits",
-            ),
-            (
-                minimal_config().replace("id = 2\n", "id = 4\n"),
-                "`node.id` is 4, which is not in `cluster.members`",
-            ),
-            (
-                minimal_config().replace("id = 2\n", "id = 4\njoin-token-file = \"t\"\n"),
+                edit("id = 2\n", "id = 4\njoin-token-file = \"t\"\n"),
                 "`node.join-token-file` is set to t, which is not a readable file",
             ),
-            (minimal_config().replace("id = 2\n", "id = 0\n"), "`node.id` must be from 1 to 65535"),
-            (minimal_config().replace("id = 3,", "id = 1,"), "lists node 1 twice"),
+            (edit("id = 2\n", "id = 0\n"), "`node.id` must be from 1 to 65535"),
+            (edit("id = 3,", "id = 1,"), "lists node 1 twice"),
+            (edit("[fd00::3]", "a.example"), "lists the address a.example:7400 twice"),
+            (edit("a.example:7400", "a.example"), "\"a.example\" is not an address"),
+            (edit("[fd00::3]:", "fd00::3:"), "\"fd00::3:7400\" is not an address"),
+            (edit(NODE, &format!("shards = 0\n{NODE}")), "`cluster.shards` must be from"),
+            (edit(NODE, &format!("replicas = 2\n{NODE}")), "`cluster.replicas` must be 1"),
             (
-                minimal_config().replace("[fd00::3]", "a.example"),
-                "lists the address a.example:7400 twice",
-            ),
-            (
-                minimal_config().replace("a.example:7400", "a.example"),
-                "\"a.example\" is not an address",
-            ),
-            (
-                minimal_config().replace("[fd00::3]:", "fd00::3:"),
-                "\"fd00::3:7400\" is not an address",
-            ),
-            (
-                minimal_config().replace(NODE, &format!("shards = 0\n{NODE}")),
-                "`cluster.shards` must be from",
-            ),
-            (
-                minimal_config().replace(NODE, &format!("replicas = 2\n{NODE}")),
-                "`cluster.replicas` must be 1",
-            ),
-            (
-                minimal_config().replace("id = 2\n", "id = 2\nworker-threads = 0\n"),
+                edit("id = 2\n", "id = 2\nworker-threads = 0\n"),
                 "`node.worker-threads` must be from 1 to 1024",
             ),
             (
-                minimal_config().replace(NODE, &format!("replace-after = \"5s\"\n{NODE}")),
+                edit(NODE, &format!("replace-after = \"5s\"\n{NODE}")),
                 "`cluster.replace-after` must be at least \"10s\"",
             ),
             (
-                minimal_config().replace(NODE, &format!("replicas = 5\n{NODE}")),
+                edit(NODE, &format!("replicas = 5\n{NODE}")),
                 "`cluster.replicas` is 5, but `cluster.members` lists only 3 nodes",
             ),
             (
-                minimal_config().replace("certificate-file = \"s.crt\"\n", ""),
+                edit("certificate-file = \"s.crt\"\n", ""),
                 "`client.certificate-file` is missing; it is required for TLS",
             ),
+            (edit("private-key-file = \"s.key\"\n", ""), "`client.private-key-file` is"),
+            (edit("ca.crt", "none.crt"), "`peer.ca-file` is set to none.crt, which is not"),
             (
-                minimal_config().replace("private-key-file = \"s.key\"\n", ""),
-                "`client.private-key-file` is",
-            ),
-            (
-                minimal_config().replace("ca.crt", "none.crt"),
-                "`peer.ca-file` is set to none.crt, which is not",
-            ),
-            (
-                minimal_config() + "[storage]\nlog-segment-size = \"1KiB\"\n",
-                "must be from 1MiB to 1GiB",
-            ),
-            (
-                minimal_config() + "[storage]\nstate-cache-size = \"1B\"\n",
-                "`storage.state-cache-size` must",
-            ),
-            (
-                minimal_config() + "[shutdown]\ntimeout = \"0s\"\n",
-                "`shutdown.timeout` must be from \"1s\"",
-            ),
-            (
-                minimal_config() + "[limits]\nmessage-size = \"1025KiB\"\n",
-                "`limits.message-size` must be from",
-            ),
-            (
-                minimal_config() + "[limits]\ndefault-ttl = \"91days\"\n",
-                "must be from 1s to `max-ttl`",
-            ),
-            (
-                minimal_config() + "max-connections = 0\n",
-                "`client.max-connections` must be at least 1",
-            ),
-            (
-                minimal_config() + "[calls]\nstun-urls = [\"t:1\"]\n",
-                "`calls.stun-urls` must be addresses such",
-            ),
-            (
-                minimal_config() + "timestamp-skew = \"2days\"\n",
-                "`client.timestamp-skew` must be from 1s",
-            ),
-            (
-                minimal_config() + "[calls]\nturn-urls = [\"turn:t\"]\n",
-                "requires `calls.turn-secret-file`",
-            ),
-            (
-                minimal_config() + "[mosaic]\nroles = []\n",
-                "`mosaic.roles` must include at least one of",
-            ),
-            (minimal_config() + "[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
-            (
-                minimal_config() + "[mosaic]\nurls = [\"https://a.org\"]\n",
-                "`mosaic.urls` must be URLs",
-            ),
-            (
-                minimal_config() + "[acme]\nnames = [\"a.org\"]\n",
-                "and `client.certificate-file` are both set",
-            ),
-            (
-                minimal_config().replace(CLIENT, "[client]\n[acme]\nnames = [\"10.0.0.1\"]\n"),
+                edit(CLIENT, "[client]\n[acme]\nnames = [\"10.0.0.1\"]\n"),
                 "`acme.names` must be DNS names such as",
             ),
             (
-                minimal_config().replace(
-                    CLIENT,
-                    "[client]\n[acme]\nnames = [\"a.org\"]\ndirectory = \"http://a\"\n",
-                ),
+                edit(CLIENT, "[client]\n[acme]\nnames = [\"a.org\"]\ndirectory = \"http://a\"\n"),
                 "`acme.directory` must begin with",
             ),
-            (
-                minimal_config() + "[log]\nlevel = \"loud=very\"\n",
-                "`log.level` is not a valid filter",
-            ),
-            (
-                minimal_config() + "[log]\nlevel = \"warning\"\n",
-                "`log.level` is not a valid filter",
-            ),
-            (minimal_config() + "[log]\nlevel = \"\"\n", "`log.level` is not a valid filter"),
         ];
         for (text, expected) in cases {
             let error = load_error(&text);
+            assert!(error.contains(expected), "{error}\n(expected: {expected})");
+        }
+    }
+
+    #[test]
+    fn invalid_optional_sections_are_rejected_with_fix() {
+        let cases = [
+            ("[storage]\nlog-segment-size = \"1KiB\"\n", "must be from 1MiB to 1GiB"),
+            ("[storage]\nstate-cache-size = \"1B\"\n", "`storage.state-cache-size` must"),
+            ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be from \"1s\""),
+            ("[limits]\nmessage-size = \"1025KiB\"\n", "`limits.message-size` must be from"),
+            ("[limits]\ndefault-ttl = \"91days\"\n", "must be from 1s to `max-ttl`"),
+            ("max-connections = 0\n", "`client.max-connections` must be at least 1"),
+            ("[calls]\nstun-urls = [\"t:1\"]\n", "`calls.stun-urls` must be addresses such"),
+            ("timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be from 1s"),
+            ("[calls]\nturn-urls = [\"turn:t\"]\n", "requires `calls.turn-secret-file`"),
+            ("[mosaic]\nroles = []\n", "`mosaic.roles` must include at least one of"),
+            ("[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
+            ("[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be URLs"),
+            ("[acme]\nnames = [\"a.org\"]\n", "and `client.certificate-file` are both set"),
+            ("[log]\nlevel = \"loud=very\"\n", "`log.level` is not a valid filter"),
+            ("[log]\nlevel = \"warning\"\n", "`log.level` is not a valid filter"),
+            ("[log]\nlevel = \"\"\n", "`log.level` is not a valid filter"),
+        ];
+        for (text, expected) in cases {
+            let error = load_error(&(minimal_config() + text));
             assert!(error.contains(expected), "{error}\n(expected: {expected})");
         }
     }

@@ -1,5 +1,7 @@
 //! Tests of transactions and indexes on an in-memory entity.
 
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
+
 mod index;
 mod time;
 mod transactions;
