@@ -18,7 +18,7 @@ pub struct ClientPolicy {
     pub max_ttl: Duration,
     /// Sustained rate limit for requests and frames, per device and node.
     pub requests_per_second: u32,
-    /// Burst size of the request rate limit.
+    /// Number of requests that a device may send in a burst before `requests_per_second` applies.
     pub requests_burst: u32,
     /// Time for which a message id is remembered to detect duplicates.
     pub dedup_window: Duration,
@@ -30,7 +30,8 @@ pub struct ClientPolicy {
     pub registration: RegistrationPolicy,
     /// Whether clients may upload files.
     pub files_enabled: bool,
-    /// Whether ephemeral frames, which are never stored, are forwarded.
+    /// Whether the relay forwards ephemeral frames: live data, such as call audio, that is never
+    /// stored.
     pub ephemeral_frames_enabled: bool,
     /// Whether offline devices receive push notifications.
     pub push_enabled: bool,
@@ -41,7 +42,8 @@ pub struct ClientPolicy {
     pub link_rate: u64,
     /// Sustained rate limit for new devices per IP address. 0 means unlimited.
     pub registrations_per_hour: u32,
-    /// Burst size of the registration rate limit.
+    /// Number of devices that one IP address may register in a burst before
+    /// `registrations_per_hour` applies.
     pub registrations_burst: u32,
     /// Maximum number of connections and unfinished requests per IP address and node. 0 means
     /// unlimited.
@@ -69,8 +71,9 @@ impl Default for ClientPolicy {
             // The MOSA specification prescribes 30 days.
             default_ttl: 30 * DAY,
             max_ttl: 90 * DAY,
-            // A phone sends under 10 requests/s, and a gateway for 100 devices under 1,000. This
-            // limit only stops runaway clients.
+            // A phone sends under 10 requests/s, and a gateway for 100 devices under 1,000. The
+            // default request rate limit is higher, so it only stops clients that are out of
+            // control.
             requests_per_second: 2_000,
             requests_burst: 10_000,
             dedup_window: Duration::from_secs(60 * 60),
@@ -82,15 +85,15 @@ impl Default for ClientPolicy {
             push_enabled: true,
             device_rate: 0,
             link_rate: 0,
-            // This rate is enough for a family or a small office. The shared address of a school or
-            // proxy needs a higher limit.
+            // The default registration rate limit is enough for a family or a small office. The
+            // shared IP address of a school or proxy needs a higher limit.
             registrations_per_hour: 20,
             registrations_burst: 10,
             // This limit allows 200 people with one phone each to share an IP address.
             max_connections_per_address: 200,
             max_sender_messages: 5_000,
             max_sender_bytes: 64 * 1024 * 1024,
-            // This quota holds two files of the maximum size.
+            // The default file quota of a sender is enough for two files of the maximum size.
             max_sender_file_bytes: 4 * 1024 * 1024 * 1024,
             // The clock of a phone without network time is rarely off by more than a few minutes.
             max_timestamp_skew: Duration::from_secs(300),

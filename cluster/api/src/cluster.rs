@@ -14,9 +14,10 @@ use crate::{
 pub struct Cluster {
     /// Devices, mailboxes and message delivery.
     pub relay: Arc<dyn Relay>,
-    /// Replicated application state other than mailboxes.
+    /// The client for entities: named sets of rows that store all replicated application state
+    /// other than mailboxes.
     pub entities: Entities,
-    /// Storage for data that is too large for a row.
+    /// Storage for files and other data that is too large for the Raft log.
     pub blobs: Arc<dyn BlobService>,
     /// Cluster status and operator commands.
     pub admin: Arc<dyn ClusterAdmin>,

@@ -8,12 +8,14 @@ use crate::model::DeviceId;
 /// each message that this device receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceLink {
-    /// The random link id, which is the same on both sides.
+    /// The random id of this link between two devices. Both devices store the same id.
     pub id: u64,
     /// The linked device.
     pub device: DeviceId,
-    /// A short prefix that is added to the content of each copied message.
+    /// A short prefix that is added to the content of each message that is copied to the linked
+    /// device.
     pub content_prefix: Bytes,
-    /// Short, opaque data that the linked device sent when the link was created.
+    /// A few bytes that the linked device sent when the two devices were linked. The cluster does
+    /// not interpret them.
     pub peer_data: Bytes,
 }

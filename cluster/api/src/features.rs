@@ -10,37 +10,45 @@ pub enum Feature {
     HeartbeatMetadataIndex,
     /// Heartbeats report whether the sender is low on disk space.
     HeartbeatDiskSpace,
-    /// The Raft log can contain entity commands.
+    /// The Raft log can contain commands that change entities (named sets of rows with application
+    /// state).
     Entities,
-    /// Nodes store blob chunks, and the Raft log records references to blobs.
+    /// Nodes store large data (blobs) in chunks outside the Raft log. The log records only
+    /// references to that data.
     Blobs,
     /// Messages can carry frontend metadata in addition to their content.
     MessageMetadata,
-    /// A device that registered without a signature can register again until it first uses an API
-    /// key.
+    /// A device that registered without a signature may repeat its registration, but only until it
+    /// uses an API key for the first time.
     ReregisterUntilFirstUse,
     /// Devices can filter senders, each sender is limited to a share of a mailbox, and senders can
     /// cancel messages.
     SenderControls,
     /// Operators can change client limits at run time, including for individual devices.
     RuntimeSettings,
-    /// One transaction can publish several entries to an index feed.
+    /// One transaction can append several entries to the feed (the ordered event log) of a
+    /// secondary index.
     MultipleFeedEntries,
     /// A device's preferences are reset when its id passes to a new owner.
     OwnerChangeReset,
-    /// Files for an unregistered device id count against a combined quota.
+    /// All files that are sent to an unregistered device id share one quota.
     UnregisteredFileQuota,
-    /// The sender shares of a mailbox also apply while its id is not registered.
+    /// The limits on how much of a mailbox one sender may fill also apply if the mailbox's device
+    /// id is not registered.
     UnregisteredShares,
-    /// Shards retain messages that were confirmed only by an early WebSocket Pong.
+    /// A shard keeps a message for a while if the client confirmed it only with an automatic
+    /// WebSocket Pong, because the client application may have missed the message.
     RetainedMessages,
-    /// Anonymous Mosaic data counts against a quota and expires.
+    /// Data that anonymous users store through the Mosaic frontend counts against a quota and
+    /// expires.
     MosaicExpiry,
     /// Replicas distinguish lost blobs from deleted ones, and an operator can accept the loss.
     LostBlobs,
-    /// Nodes store progress counters and replica histories to detect rolled-back disks.
+    /// Nodes record how far their replicas have progressed, so that they can detect a disk that was
+    /// restored to an older state.
     RollbackDetection,
-    /// Shards record jumps of the wall clock, and an operator can confirm or reset them.
+    /// Shards record sudden large changes of the wall clock. An operator can confirm the new time,
+    /// or reset a shard's date if it is in the future.
     ClockJumps,
 }
 

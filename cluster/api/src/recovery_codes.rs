@@ -96,7 +96,8 @@ pub struct RecoveryCodes(Vec<StoredCode>);
 struct StoredCode {
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
-    /// Expiry in shard time, or `None` for the current code.
+    /// The time at which this recovery code expires, in milliseconds on the shard's replicated
+    /// clock. `None` for the device's current code.
     expires_ms: Option<u64>,
 }
 
@@ -120,10 +121,11 @@ impl RecoveryCodes {
         self.0.iter().any(|code| code.is_valid(now_ms))
     }
 
-    /// Uses up the code with this hash. Returns `true` if the code was valid.
+    /// Uses up the recovery code with this hash. Returns `true` if the code was valid.
     ///
-    /// Newer codes are revoked, because a thief with the phone may have set them. Older codes keep
-    /// their grace period, because the caller may be the thief.
+    /// Codes that were set after this code are revoked, because a thief who has the phone may have
+    /// set them. Codes that were set before it stay valid until their grace period ends, because
+    /// the caller may be the thief.
     pub fn redeem(&mut self, hash: &[u8; 32], now_ms: u64) -> bool {
         self.0.retain(|code| code.is_valid(now_ms));
         // Compare every hash in constant time to avoid a timing leak.

@@ -23,11 +23,12 @@ pub enum RegistrationPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AckPolicy {
-    /// The Pong for the Ping that follows a message acknowledges it, until the client starts to
-    /// send explicit acknowledgements.
+    /// The server sends a WebSocket Ping after a message, and the client's Pong acknowledges that
+    /// message. This applies only until the client starts to send explicit acknowledgements.
     #[default]
     Pong,
-    /// Only explicit acknowledgements count. Required behind a proxy that responds to Pings itself.
+    /// A message is acknowledged only when the client sends an explicit acknowledgement. This mode
+    /// is required behind a proxy that responds to WebSocket Pings itself.
     Explicit,
 }
 
@@ -101,7 +102,7 @@ settings! {
     MaxTtlMs(u64) = "max-ttl" in time;
     /// Sustained rate limit for requests and frames, per device and node
     RequestsPerSecond(u32) = "requests-per-second" in number;
-    /// Burst size of the request rate limit
+    /// Number of requests that a device may send in a burst before the rate limit applies
     RequestsBurst(u32) = "requests-burst" in number;
     /// Registration policy for new devices: open, signed, invite or closed
     Registration(RegistrationPolicy) = "registration" in admission;
@@ -120,7 +121,7 @@ settings! {
     ConnectionBandwidth(u64) = "connection-bandwidth" in size_or_none;
     /// Sustained rate limit for new devices per IP address, per hour
     RegistrationsPerHour(u32) = "registrations-per-hour" in number_or_none;
-    /// Burst size of the registration rate limit
+    /// Number of devices that an IP address may register in a burst before the rate limit applies
     RegistrationsBurst(u32) = "registrations-burst" in number;
     /// Maximum connections and unfinished requests per IP address and node
     #[serde(rename = "connections-by-address")]
@@ -129,9 +130,9 @@ settings! {
     MailboxMessages(u32) = "mailbox-messages" in number;
     /// Maximum total size of the messages in a mailbox
     MailboxBytes(u64) = "mailbox-size" in size;
-    /// Percentage of a mailbox that one sender may fill
+    /// Percentage of a mailbox's capacity that one sender may fill
     SenderShare(u8) = "sender-share" in number;
-    /// Percentage of a mailbox that all devices under a day old may fill together
+    /// Percentage of a mailbox's capacity that all senders under a day old may fill together
     #[serde(rename = "newcomers-share")]
     NewDeviceShare(u8) = "new-device-share" in number;
     /// Maximum number of pending messages for an unregistered device id
@@ -147,19 +148,19 @@ settings! {
     /// Percentage of disk space that all devices under a day old may fill together
     #[serde(rename = "newcomers-room")]
     NewDeviceDiskShare(u8) = "new-device-disk-share" in number;
-    /// Networks whose IP addresses have many users and get 100 times the usual limits
+    /// Networks in which many users share an IP address, which gets 100 times the usual limits
     SharedNetworks(Vec<Subnet>) = "shared-networks" in networks;
     /// Networks from which clients cannot register or connect
     BannedNetworks(Vec<Subnet>) = "banned-networks" in networks;
     /// Maximum difference between a client's timestamp and the server's clock
     TimestampSkewMs(u64) = "timestamp-skew" in time;
-    /// Acknowledgement mode for WebSocket clients: pong or explicit
+    /// How WebSocket clients acknowledge messages: pong (by the reply to a Ping) or explicit
     Acknowledgement(AckPolicy) = "acknowledgement" in acknowledgement;
     /// STUN servers that calls use for NAT traversal
     StunUrls(Vec<String>) = "stun-urls" in urls;
     /// TURN servers that relay calls if no direct connection is possible
     TurnUrls(Vec<String>) = "turn-urls" in urls;
-    /// Time for which REST still returns a message that only an early WebSocket Pong confirmed
+    /// Time for which REST still returns a message that only an automatic WebSocket Pong confirmed
     PongRetentionMs(u64) = "pong-retention" in time;
 }
 

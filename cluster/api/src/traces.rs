@@ -12,11 +12,11 @@ pub struct Span {
     pub trace_id: u128,
     /// The stage that this span measures.
     pub stage: TraceStage,
-    /// The duration of the stage.
+    /// The duration of the message processing stage that this span measures.
     pub duration: Duration,
-    /// Time since the stage ended.
+    /// Time that has passed since the end of the processing stage that this span measures.
     pub ended_ago: Duration,
-    /// Additional attributes, as name-value pairs.
+    /// Additional attributes of the trace span, as name-value pairs.
     pub attributes: Vec<(&'static str, AttributeValue)>,
 }
 
@@ -26,15 +26,15 @@ pub struct Span {
 pub enum TraceStage {
     /// The time from the sender's request to the response, on the node that received the request.
     Accept,
-    /// The time to respond to a request for a message that was already accepted.
+    /// The time to respond to a repeated send request, whose message was already accepted earlier.
     Duplicate,
-    /// The time until the message is committed and in the mailbox, on the leader of the recipient's
-    /// shard.
+    /// The time until the message is committed and added to the mailbox. Measured on the leader of
+    /// the recipient's shard.
     Store,
-    /// The time until the message is on disk, on each replica.
+    /// The time until the message is written to disk. Measured on each replica.
     Disk,
-    /// The time that the message waited until it was passed to a connection or request of the
-    /// recipient.
+    /// The time that the message waited in the mailbox before it was passed to the recipient, over
+    /// a connection or in response to a request.
     Deliver,
     /// The recipient acknowledged the message.
     Acknowledge,
@@ -59,7 +59,7 @@ impl TraceStage {
 pub enum AttributeValue {
     /// An integer value.
     Number(u64),
-    /// A fixed label or a pseudonym.
+    /// A text value: either a fixed label or a pseudonym that hides a device's id.
     Text(String),
 }
 

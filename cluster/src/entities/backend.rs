@@ -41,7 +41,8 @@ pub(crate) struct ClusterEntityBackend {
 const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClusterEntityBackend {
-    /// Waits until the `Entities` feature is enabled, then returns the topology.
+    /// Waits until the `Entities` feature is enabled, then returns the cluster's topology (its
+    /// nodes, shards and settings).
     async fn wait_for_topology(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
         if let Ok(topology) = self.topology() {
             return Ok(topology);
@@ -52,8 +53,8 @@ impl ClusterEntityBackend {
         timeout_at(wait_deadline, ready).await.ok().flatten().ok_or(EntityError::Unavailable)
     }
 
-    /// Returns the topology, or `Unavailable` until every node can read entity commands from the
-    /// Raft log.
+    /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` as
+    /// long as some node may be unable to read entity commands from the Raft log.
     fn topology(&self) -> Result<Arc<Topology>, EntityError> {
         let topology = self.router.topology().ok();
         topology

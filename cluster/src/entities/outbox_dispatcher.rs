@@ -1,8 +1,9 @@
-//! Dispatches entity messages for the shards that this node leads.
+//! Delivers the messages that entities send, for the shards that this node leads.
 //!
-//! The dispatcher sends outbox messages to other shards and passes inbox messages to their
-//! handlers. All progress is stored in replicated rows, so a new leader continues where the
-//! previous leader stopped.
+//! Each shard has an outbox of messages for other shards, and an inbox of messages for its own
+//! entities. The dispatcher sends outbox messages to their shards and passes inbox messages to the
+//! entities' handlers. All progress is stored in replicated rows, so a new leader continues where
+//! the previous leader stopped.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,22 +39,25 @@ use crate::{
 const MAX_BATCH_MESSAGES: usize = 256;
 /// Approximate maximum size of one message batch: 25% of a Raft entry's size limit.
 const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// Timeout for one dispatch step. A step that times out is retried.
+/// Timeout for one step in delivering entity messages, such as sending one batch or running one
+/// handler. A step that times out is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for copying a message's blob to another shard. Equal to the time that a connection waits
 /// for a blob.
 const BLOB_COPY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of messages that one entity handles in a row, so that other entities are not
-/// starved.
+/// Maximum number of inbox messages that one entity processes consecutively, so that other entities
+/// are not starved.
 const MAX_MESSAGES_PER_JOB: usize = 32;
-/// Number of delivery attempts before a message is dead-lettered. With backoff, 6 attempts take 3
-/// s.
+/// Number of attempts to process an entity's message before it is moved to the dead-letter queue.
+/// With backoff, 6 attempts take 3 s.
 const MAX_ATTEMPTS: u32 = 6;
-/// Maximum number of dead letters per shard, which is more than an operator can review. At the
-/// limit, a failing message stays in the inbox and blocks its entity.
+/// Maximum number of messages in a shard's dead-letter queue. This is more than an operator can
+/// review. If the queue is full, a failing message stays in the inbox and blocks later messages to
+/// the same entity.
 const MAX_DEAD_LETTERS: u64 = 10_000;
 
-/// Background task that sends entity messages between shards and runs their handlers.
+/// Background task that sends the messages of entities from shard to shard, and passes each message
+/// to the handler of the receiving entity.
 pub(crate) struct OutboxDispatcher {
     pub(crate) shards: Arc<LedShards>,
     pub(crate) signal: Arc<DispatchSignal>,
@@ -88,7 +92,7 @@ impl OutboxDispatcher {
                 }
             };
             tokio::select! {
-                biased; // Handle finished jobs first, to free capacity for new jobs.
+                biased; // Handle finished delivery jobs first, so that new jobs can start.
                 Some((job, outcome)) = running.next() => {
                     queue.finish(&job, outcome, Instant::now());
                     signal.wake(job.shard());
@@ -99,8 +103,8 @@ impl OutboxDispatcher {
         }
     }
 
-    /// Scans a shard for jobs that can start and marks them as running. Returns each job with its
-    /// failure count.
+    /// Searches a shard's outbox and inbox for delivery jobs that can start, and marks those jobs
+    /// as running. Returns each job with the number of times that it has failed.
     fn start_ready_jobs(&self, shard: ShardId, queue: &mut RetryQueue) -> Vec<(DispatchJob, u32)> {
         queue.on_scan_started(shard, Instant::now());
         let handle = match self.shards.require_leader(shard) {
@@ -120,8 +124,8 @@ impl OutboxDispatcher {
                 jobs.extend(queue.try_start(DispatchJob::Send(shard, to), now));
                 from = ShardId(to.0 + 1);
             }
-            // Continue from the previous scan's cursor, then wrap around, so that no entity is
-            // starved.
+            // Search the inbox from the entity at which the previous scan stopped, then from the
+            // beginning, so that no entity is starved.
             for mut after in [queue.cursor(shard), None] {
                 while queue.has_capacity(shard)
                     && let Some(entity) = queries::next_inbox_entity(rows, after.as_ref())?
@@ -152,8 +156,9 @@ impl OutboxDispatcher {
         };
         let outcome = match result {
             Ok(()) => JobOutcome::Done,
-            // Cluster unavailability is not the message's fault, so it causes a backoff but does
-            // not count toward dead-lettering.
+            // The cluster is unavailable, which says nothing about the message. Retry after a
+            // backoff, but do not count this attempt toward the limit that moves a message to the
+            // dead-letter queue.
             Err(JobError::Unavailable) => JobOutcome::Failed(failures.clamp(1, MAX_ATTEMPTS - 1)),
             Err(JobError::Rejected(failures)) => JobOutcome::Failed(failures),
         };
@@ -171,8 +176,8 @@ impl OutboxDispatcher {
             if messages.is_empty() {
                 return Ok(());
             }
-            // Check the backup barrier after reading the batch. Messages queued after the barrier
-            // was raised must not be sent.
+            // A backup pauses the outbox, and messages queued after the pause began must not be
+            // sent. So check for the pause only after reading the batch of messages.
             self.check_backup_barrier(fence)?;
             self.copy_blob((from, to), &mut messages).await?;
             let deadline = Instant::now() + STEP_TIMEOUT;
@@ -190,8 +195,8 @@ impl OutboxDispatcher {
                 _ => return Err(JobError::Unavailable),
             };
             if last.is_none_or(|last| last + 1 < first_seq) {
-                // One of the two shards was restored or recovered. The receiver lacks messages that
-                // the sender has already deleted from its outbox.
+                // The receiving shard lacks messages that the sending shard has already deleted
+                // from its outbox. This happens if one of the two shards was restored or recovered.
                 tracing::error!(
                     from = from.0,
                     to = to.0,
@@ -204,18 +209,20 @@ impl OutboxDispatcher {
             if last.is_some_and(|last| last < last_sent) {
                 return Err(JobError::Unavailable);
             }
-            // Do not truncate the outbox during a backup. Messages that the receiver accepted after
-            // the barrier was raised must remain in this shard's snapshot.
+            // Do not delete sent messages from the outbox during a backup. If the receiving shard
+            // accepted a message after the backup began, the message must remain in this shard's
+            // snapshot.
             self.check_backup_barrier(fence)?;
             let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
             propose(&handle, sent).await?;
         }
     }
 
-    /// Copies the first message's blob, if it has one, to the replicas of the destination shard.
+    /// If the first message of a batch has large content (a blob), copies that content to the
+    /// replicas of the destination shard.
     ///
-    /// Truncates the batch so that a message with a blob is sent alone. Earlier messages then do
-    /// not wait for the copy.
+    /// Also shortens the batch so that a message with a blob is always sent alone. Earlier messages
+    /// then do not wait for the blob to be copied.
     async fn copy_blob(
         &self,
         shards: (ShardId, ShardId),
@@ -231,15 +238,17 @@ impl OutboxDispatcher {
         let copy = self.blobs.copy(shards, &uploaded.blob, deadline);
         copied.message.blob = match Box::pin(copy).await {
             Ok(uploaded) => uploaded.map(Box::new),
-            // The destination is out of space. Send the message without its content, so that the
-            // device still learns of it and later messages are not blocked.
+            // The destination shard has no disk space for the message's large content. Send the
+            // message without its content, so that the device still learns of the message and later
+            // messages are not blocked.
             Err(RelayError::NoSpace) => None,
             Err(_) => return Err(JobError::Unavailable),
         };
         Ok(())
     }
 
-    /// Returns an error while a [`BackupBarrier`] pauses the shard's outbox.
+    /// Returns an error while a backup has paused the sending of this shard's outbox messages. See
+    /// [`BackupBarrier`].
     fn check_backup_barrier(&self, fence: Fence) -> Result<(), JobError> {
         match self.backup_barrier.is_held(fence, Instant::now()) {
             true => Err(JobError::Unavailable),
@@ -307,7 +316,8 @@ impl OutboxDispatcher {
         reason: IssueKind,
         mut detail: String,
     ) -> Result<(), JobError> {
-        /// Maximum length of the error text that is stored with a dead letter for the operator.
+        /// Maximum length of the error text that is stored for the operator with a message in the
+        /// dead-letter queue.
         const MAX_DETAIL_CHARS: usize = 200;
         let kind = entity.id.kind.0;
         tracing::error!(
@@ -326,14 +336,16 @@ impl OutboxDispatcher {
     }
 }
 
-/// Proposes an entity command without checking the shard's entity limits.
+/// Proposes an entity command to the shard. Skips the check of the shard's limits on queued
+/// messages and idempotency keys.
 async fn propose(shard: &ShardHandle, command: EntityCommand) -> Result<Outcome, LeaderError> {
     propose_to(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT).await
 }
 
-/// The reason that a dispatch job failed.
+/// The reason that a job for delivering entity messages failed.
 enum JobError {
-    /// The cluster is temporarily unable to run the job.
+    /// The cluster is temporarily unable to deliver the entity messages, for example because a
+    /// shard has no leader.
     Unavailable,
     /// The handler rejected the message. Contains the number of failed attempts so far.
     Rejected(u32),

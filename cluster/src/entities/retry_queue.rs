@@ -11,24 +11,25 @@ use tokio::time::Instant;
 
 use crate::{machine::EntityAddress, model::ShardId};
 
-/// Maximum number of concurrent jobs per shard. Jobs mostly wait for a Raft commit, and concurrent
-/// jobs share one log entry.
+/// Maximum number of concurrent jobs per shard that deliver entity messages. These jobs mostly wait
+/// for a Raft commit, and concurrent jobs share one log entry.
 const MAX_JOBS_PER_SHARD: usize = 64;
-/// Base delay for retrying a failed job. The delay doubles with each failure.
+/// Base delay before retrying a failed delivery of entity messages. The delay doubles with each
+/// failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum delay before a failed job is retried.
+/// Maximum delay before retrying a failed delivery of entity messages.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Delay before rescanning a shard whose leader lease is not valid, because no quorum responded
-/// within the last second.
+/// Delay before a shard is searched for entity messages again, if its leader lease was not valid.
+/// The lease is not valid if no quorum responded within the last second.
 const RESCAN_DELAY: Duration = Duration::from_millis(500);
 
-/// A unit of dispatch work for a shard that this node leads.
+/// A job that delivers entity messages for a shard that this node leads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DispatchJob {
-    /// Sends outbox messages from the first shard to the second.
+    /// Sends the entity messages that wait in the first shard's outbox to the second shard.
     Send(ShardId, ShardId),
-    /// Passes an entity's inbox messages to its handler.
+    /// Passes the messages that wait in the shard's inbox for this entity to the entity's handler.
     Receive(ShardId, EntityAddress),
 }
 
@@ -39,48 +40,54 @@ impl DispatchJob {
     }
 }
 
-/// The result of a dispatch job.
+/// The result of a job that delivers entity messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobOutcome {
-    /// The job processed all of its messages or reached the per-job limit.
+    /// The delivery job processed all waiting messages, or the maximum number of messages for one
+    /// job.
     Done,
-    /// The job must be retried. Contains the number of times that its first message has failed.
+    /// The delivery job failed and must be retried. Contains the number of failed attempts for the
+    /// job's first message.
     Failed(u32),
 }
 
-/// The running jobs, retry backoffs and scan positions of the outbox dispatcher.
+/// Tracks the jobs that deliver entity messages: which jobs are running, when failed jobs are
+/// retried, and where the search for new jobs continues.
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
     running: BTreeSet<DispatchJob>,
-    /// Failure count and retry time of each failed job. The time becomes `None` once the shard is
-    /// scanned after the backoff has expired.
+    /// The failure count and retry time of each failed delivery job. The time becomes `None` when
+    /// it has passed and a search of the job's shard has started.
     backoffs: BTreeMap<DispatchJob, (u32, Option<Instant>)>,
-    /// The entity at which the last scan of each shard stopped.
+    /// For each shard, the entity at which the last search for inbox messages stopped.
     cursor: BTreeMap<ShardId, EntityAddress>,
-    /// Shards that could not be scanned, with the time of the next attempt.
+    /// Shards that could not be searched for entity messages, each with the time of the next
+    /// attempt.
     postponed: BTreeMap<ShardId, Instant>,
 }
 
 impl RetryQueue {
-    /// Returns `true` if the shard can run another job.
+    /// Returns `true` if the shard has fewer than `MAX_JOBS_PER_SHARD` running jobs that deliver
+    /// entity messages.
     pub(super) fn has_capacity(&self, shard: ShardId) -> bool {
         self.running.iter().filter(|job| job.shard() == shard).count() < MAX_JOBS_PER_SHARD
     }
 
-    /// Returns the entity at which the last scan of the shard stopped.
+    /// Returns the entity at which the last search of the shard's inbox stopped.
     pub(super) fn cursor(&self, shard: ShardId) -> Option<EntityAddress> {
         self.cursor.get(&shard).cloned()
     }
 
-    /// Records the entity at which a scan of the shard stopped.
+    /// Records the entity at which a search of the shard's inbox stopped, so that the next search
+    /// continues there.
     pub(super) fn set_cursor(&mut self, shard: ShardId, entity: Option<EntityAddress>) {
         if let Some(entity) = entity {
             self.cursor.insert(shard, entity);
         }
     }
 
-    /// Marks a job as running and returns it with its failure count. Returns `None` if the job is
-    /// already running or in backoff.
+    /// Marks a message delivery job as running, and returns the job with its failure count. Returns
+    /// `None` if the job is already running or must still wait before its retry.
     pub(super) fn try_start(
         &mut self,
         job: DispatchJob,
@@ -99,7 +106,7 @@ impl RetryQueue {
         Some((job, failures))
     }
 
-    /// Records a job's outcome, and schedules a retry if the job failed.
+    /// Records the outcome of a message delivery job, and schedules a retry if the job failed.
     pub(super) fn finish(&mut self, job: &DispatchJob, outcome: JobOutcome, now: Instant) {
         self.running.remove(job);
         if let JobOutcome::Failed(failures) = outcome {
@@ -108,15 +115,17 @@ impl RetryQueue {
         }
     }
 
-    /// Schedules a later scan of the shard, because no other event may wake the dispatcher for it.
+    /// Schedules a later search of the shard for entity messages. Without this timer, nothing might
+    /// trigger another search.
     pub(super) fn postpone(&mut self, shard: ShardId, now: Instant) {
         self.postponed.insert(shard, now + RESCAN_DELAY);
     }
 
-    /// Clears the shard's expired retry times at the start of a scan.
+    /// Called when a search of the shard for entity messages starts. Clears the shard's retry times
+    /// that have passed.
     ///
-    /// An expired backoff must trigger only one scan, because the job may no longer exist or may
-    /// find no capacity.
+    /// Each retry time must trigger only one search. Otherwise searches would repeat endlessly if
+    /// the failed job has no work left, or cannot start because too many jobs are running.
     pub(super) fn on_scan_started(&mut self, shard: ShardId, now: Instant) {
         self.postponed.remove(&shard);
         for (_, (_, retry_at)) in self.backoffs.iter_mut().filter(|(job, _)| job.shard() == shard) {
@@ -124,19 +133,21 @@ impl RetryQueue {
         }
     }
 
-    /// Removes the shard's expired backoffs after a full scan. A job that the scan did not restart
-    /// has no work left.
+    /// Called after the whole shard was searched for entity messages. Forgets the failed jobs whose
+    /// retry time has passed: the search did not restart them, so they have no work left.
     pub(super) fn on_scan_completed(&mut self, shard: ShardId) {
         self.backoffs.retain(|job, (_, retry_at)| job.shard() != shard || retry_at.is_some());
     }
 
-    /// Removes the backoffs and the scan cursor of a shard that this node no longer leads.
+    /// Forgets the failed delivery jobs and the search position of a shard that this node no longer
+    /// leads.
     pub(super) fn remove_shard(&mut self, shard: ShardId) {
         self.backoffs.retain(|job, _| job.shard() != shard);
         self.cursor.remove(&shard);
     }
 
-    /// Returns the time and shard of the earliest scheduled retry or postponed scan.
+    /// Returns the earliest time at which a shard must be searched for entity messages again, and
+    /// that shard. Both retries of failed jobs and postponed searches count.
     pub(super) fn next_retry(&self) -> Option<(Instant, ShardId)> {
         let backoffs = self.backoffs.iter();
         let backoffs =

@@ -1,5 +1,5 @@
-//! Converts entity proposals to shard commands by resolving entity ids and recipients to slots and
-//! shards.
+//! Converts a proposed entity change to a command for a shard. The conversion determines the hash
+//! slot and the shard of the entity, and of each recipient of its messages.
 
 use heliograph_cluster_api::{
     NewMessage,
@@ -15,7 +15,8 @@ use crate::{
     relay::enqueue::build_enqueue,
 };
 
-/// Returns the entity's address, which includes its slot.
+/// Returns the entity's address: its id and its hash slot, which determines the shard that stores
+/// the entity.
 pub(super) fn locate(entity: &EntityId, topology: &Topology) -> EntityAddress {
     let slot = match index::shard(entity) {
         Some(shard) => topology.first_slot(ShardId(shard)),

@@ -33,7 +33,8 @@ use crate::{
 /// Maximum number of watches per node: twice the connections that a node is sized for. They take
 /// about 50 MB.
 const MAX_WATCHES: usize = 100_000;
-/// Maximum number of entities added or removed in one watch request (at most 600 KiB).
+/// Maximum number of entities that one request to the leader starts or stops watching. Their
+/// addresses take at most 600 KiB.
 const MAX_ENTITIES_PER_REQUEST: usize = 4096;
 /// Timeout for a watch request. Must be longer than the leader's
 /// `WATCH_POLL_TIMEOUT`.
@@ -41,8 +42,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a failed watch request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Wakes one watch when its entity changes. Kept small because every Meshtastic gateway has a
-/// watch.
+/// Wakes the task that watches an entity when that entity changes. The struct is kept small because
+/// there is one for every connected Meshtastic gateway.
 #[derive(Debug)]
 struct ChangeSignal {
     has_changed: AtomicBool,
@@ -52,13 +53,15 @@ struct ChangeSignal {
 /// This node's entity watches on one shard.
 #[derive(Debug, Default)]
 struct ShardWatches {
-    /// Change signals, keyed by entity and watch id.
+    /// The signals that wake each watcher when its entity changes, keyed by entity and watch id.
     watched: BTreeMap<(EntityAddress, u64), Arc<ChangeSignal>>,
     /// Watched entities that are not yet registered with the leader.
     added: BTreeSet<EntityAddress>,
-    /// Entities that are no longer watched and must be unregistered from the leader.
+    /// Entities that this node no longer watches. The shard's leader must still be informed of
+    /// that.
     removed: BTreeSet<EntityAddress>,
-    /// Wakes the shard's watch task when `added` or `removed` gains an entry.
+    /// Wakes the task that polls the shard's leader for entity changes, when an entity is inserted
+    /// into `added` or `removed`.
     notify: Arc<Notify>,
 }
 
@@ -71,7 +74,7 @@ impl ShardWatches {
 
 #[derive(Debug, Default)]
 struct WatchState {
-    /// The most recently assigned watch id.
+    /// The id that was given to the most recently created entity watch.
     last_id: u64,
     shards: BTreeMap<ShardId, ShardWatches>,
     count: usize,
@@ -110,8 +113,8 @@ impl WatchClient {
             shard_watches.added.insert(entity.clone());
             shard_watches.notify.notify_one();
         }
-        // If the entity is already registered with the leader, signal immediately so that the new
-        // watcher reads the current state.
+        // If this node already watches the entity at the leader, no registration will wake the new
+        // watcher. Mark the entity as changed now, so that the new watcher reads its current state.
         let has_changed = AtomicBool::new(!shard_watches.added.contains(&entity));
         let signal = Arc::new(ChangeSignal { has_changed, waker: AtomicWaker::new() });
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
@@ -136,10 +139,11 @@ impl WatchClient {
             let deadline = Instant::now() + REQUEST_TIMEOUT;
             let call = self.router.call_shard(shard, RequestClass::Internal, &request, deadline);
             let response = tokio::select! {
-                biased; // Prefer a response that has already arrived.
+                biased; // If the leader's response has arrived, do not restart the long poll.
                 response = call => response.map(|routed| routed.response),
-                // Restart a long poll when the set of watched entities changes. Other requests
-                // return immediately and need no interruption.
+                // Restart the long poll when the set of watched entities changes, so that the
+                // leader learns of the change. Requests that are not long polls return immediately
+                // and need no restart.
                 () = notify.notified(), if long_poll => continue,
             };
             let RelayRequest::Watch { request: watch_request, .. } = request else { return };
@@ -149,8 +153,8 @@ impl WatchClient {
                     self.notify_watchers(shard, &watch_request, &changes);
                 }
                 response => {
-                    // The leader changed or dropped the watch lease. Register all entities again
-                    // under a new lease.
+                    // The shard has a new leader, or the leader has discarded this node's watches.
+                    // Register all watched entities again under a new lease id.
                     (lease, is_first, acked_seq) = (self.router.random(), true, 0);
                     self.reset_shard(shard);
                     if response != Ok(RelayResponse::UnknownLease) {
@@ -161,8 +165,8 @@ impl WatchClient {
         }
     }
 
-    /// Returns the entities to add and remove in the next watch request, or `None` if the shard has
-    /// no watches left.
+    /// Returns the entities that the next request to the shard's leader must start and stop
+    /// watching. Returns `None` if this node no longer watches any entity on the shard.
     fn next_request(
         &self,
         shard: ShardId,
@@ -170,7 +174,8 @@ impl WatchClient {
         let mut state = self.state.lock();
         let shard_watches = state.shards.get_mut(&shard)?;
         if shard_watches.watched.is_empty() {
-            // No request is needed: the watch lease expires on the leader.
+            // This node watches nothing on the shard any more. There is no need to inform the
+            // leader, because the leader discards the watches when their lease expires.
             state.shards.remove(&shard);
             return None;
         }
@@ -201,7 +206,8 @@ impl WatchClient {
         }
     }
 
-    /// Marks all watched entities of the shard for registration with the next leader.
+    /// Marks all entities that this node watches on the shard as unregistered, so that the next
+    /// request registers them with the leader again.
     fn reset_shard(&self, shard: ShardId) {
         let mut state = self.state.lock();
         let Some(shard_watches) = state.shards.get_mut(&shard) else { return };

@@ -1,13 +1,15 @@
-//! The mailbox actor, which drives a [`DeliveryState`] on the shard's leader.
+//! The mailbox actor, which runs on the shard's leader and feeds events to the mailbox's
+//! [`DeliveryState`].
 //!
-//! An actor runs only while its mailbox is active. An idle mailbox with subscribers is passivated
-//! (see [`PassivatedMailbox`]). The mailbox registry owns and supervises the actors.
+//! An actor runs only while its mailbox is active. If a mailbox is idle but still has subscribers,
+//! it is *passivated*: its state is saved and its actor stops (see [`PassivatedMailbox`]). The
+//! mailbox registry owns and supervises the actors.
 //!
-//! All events arrive through a bounded inbox. The ractor queue carries only [`Run`], because a
-//! second queue would add an enqueue and a dequeue for every event.
+//! All events arrive through a bounded inbox. The message queue of the `ractor` crate carries only
+//! [`Run`], because passing each event through a second queue would add overhead.
 //!
 //! The actor processes events only while the leader lease ([`crate::Fence`]) is valid, and it stops
-//! when the term ends. Connections then send their delivery state to the next leader.
+//! when the Raft term ends. Connections then send their delivery state to the next leader.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
@@ -43,10 +45,11 @@ use crate::{
     model::{Message, MessageId},
 };
 
-/// An actor with nothing in flight stops after this long without an event.
+/// A mailbox actor stops after this long without an event, unless messages are still being
+/// delivered.
 ///
-/// This is long enough for a REST client to read and acknowledge, and for a device that receives a
-/// message every few seconds to keep its actor.
+/// This is long enough for a REST client to read and acknowledge messages. It also keeps the actor
+/// running for a device that receives a message every few seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which an actor without a valid leader lease checks the lease again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -66,7 +69,8 @@ pub(crate) struct MailboxArguments {
     pub(crate) handle: Arc<MailboxHandle>,
     pub(crate) shard: ShardHandle,
     pub(crate) host: Arc<dyn MailboxHost>,
-    /// The saved state to resume from, if the mailbox was passivated.
+    /// The state that the mailbox's previous actor saved when it stopped for being idle, if any.
+    /// The new actor continues from this state.
     pub(crate) passivated: Option<Box<PassivatedMailbox>>,
 }
 
@@ -74,8 +78,8 @@ pub(crate) struct MailboxState {
     handle: Arc<MailboxHandle>,
     shard: ShardHandle,
     host: Arc<dyn MailboxHost>,
-    /// Delivery state. Created on the first event, so that it is based on rows read in the leader's
-    /// own term.
+    /// Tracks which messages were delivered to which connection. Created on the actor's first
+    /// event, so that it is based on rows that were read in this leader's own Raft term.
     delivery: Option<DeliveryState>,
     subscriptions: BTreeMap<SubscriptionId, SubscriptionCursor>,
     waiters: VecDeque<PendingFetch>,
@@ -83,8 +87,8 @@ pub(crate) struct MailboxState {
     was_active: bool,
     /// Whether the actor handled any event other than a subscribe or unsubscribe.
     ///
-    /// Without such traffic, the actor passivates immediately, because most new connections have no
-    /// messages to receive.
+    /// If it did not, the actor saves its state and stops immediately, because most new connections
+    /// have no messages to receive.
     has_traffic: bool,
 }
 
@@ -149,20 +153,21 @@ impl MailboxState {
         }
     }
 
-    /// Processes inbox events until the actor passivates, is closed or loses leadership.
+    /// Processes inbox events until the actor stops for being idle, its inbox is closed, or this
+    /// node loses leadership of the shard.
     async fn run(&mut self) -> Result<(), MailboxError> {
         let (mut idle, mut is_first) = (pin!(sleep(IDLE_TIMEOUT)), true);
         loop {
             // Yield periodically so that a busy mailbox does not starve other tasks.
             consume_budget().await;
             let idle_expired = tokio::select! {
-                biased; // Prefer pending events over the idle timeout.
+                biased; // Handle waiting mailbox events even if the idle timeout has expired.
                 is_open = self.handle.wait_for_work() => if is_open { false } else { return Ok(()) },
                 () = &mut idle => true,
             };
             match self.lease_state() {
-                // Process the inbox on an idle timeout too, because it may hold deferred removal
-                // events.
+                // Also process the inbox when the idle timeout expires. The inbox may hold message
+                // removal events that were queued without waking the actor.
                 LeaseState::Held => self.process_batch()?,
                 _ if idle_expired => {}
                 LeaseState::Pending => {
@@ -199,8 +204,10 @@ impl MailboxState {
         self.subscriptions.is_empty() && self.waiters.is_empty()
     }
 
-    /// Passivates the mailbox if nothing is in flight, or removes it if it has no subscribers or
-    /// long polls. Returns `true` if the actor must stop.
+    /// Tries to stop the actor of an idle mailbox. Returns `true` if the actor must stop.
+    ///
+    /// A mailbox without subscribers or long polls is removed from the registry. Otherwise, if no
+    /// messages are being delivered, the mailbox's state is saved for a later actor.
     fn try_passivate(&mut self) -> bool {
         if self.is_idle() {
             let closed = self.handle.close_if_empty();
@@ -250,13 +257,14 @@ impl MailboxState {
             }
             MailboxEvent::Removed { items, reason } => {
                 self.handle_input(DeliveryInput::Removed { items, reason })?;
-                // The removal may unblock a message copy that was held back from long polls.
+                // A copy of a linked device's message may have been withheld from long polls until
+                // this removal, so check the waiting long polls again.
                 self.serve_waiters()
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, resume } => {
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
-                // Ignore the accepted acknowledgements. The connection resends them in its next
-                // update.
+                // Subscribing can return acknowledgements to commit. Ignore them, because the
+                // connection sends them again in its next update request.
                 self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window, resume })
                     .map(drop)
             }
@@ -297,10 +305,12 @@ impl MailboxState {
         }
     }
 
-    /// Returns the retained messages among those that a connection acknowledged.
+    /// Returns those messages in `acked` that are *retained*: already confirmed by a WebSocket
+    /// Pong, but still kept in the mailbox.
     ///
-    /// A client's library often sends its Pong before the application sends its first `ack`. By
-    /// then the subscription has forgotten the message.
+    /// A client's WebSocket library often sends its Pong before the application sends its first
+    /// `ack`. When that `ack` arrives, the subscription no longer tracks the message, so it is
+    /// looked up in storage.
     fn retained_among(
         &mut self,
         id: SubscriptionId,
@@ -325,15 +335,16 @@ impl MailboxState {
         let mailbox = self.handle.mailbox;
         if self.delivery.is_none() {
             let counts = self.shard.read(|rows| queries::mailbox_counts(rows, &mailbox))?;
-            // An earlier actor may already have offered any message that was accepted up to now.
+            // An earlier actor of this mailbox may already have sent the device any message that
+            // was accepted up to now.
             let since_ms = self.shard.time_ms() + 1;
             self.delivery = Some(DeliveryState::new(DeliveryLimits::default(), &counts, since_ms));
         }
         Ok(self.delivery.as_mut().expect("the delivery state was initialized above"))
     }
 
-    /// Passes an input to the delivery state machine and executes its outputs. Returns the accepted
-    /// acknowledgements.
+    /// Passes an input to the mailbox's delivery state machine and performs the actions that it
+    /// returns. Returns the positions of the messages whose acknowledgement was accepted.
     fn handle_input(&mut self, input: DeliveryInput) -> Result<Vec<MessagePosition>, MailboxError> {
         let mailbox = self.handle.mailbox;
         let now_ms = self.shard.time_ms();
@@ -396,7 +407,8 @@ impl MailboxState {
     fn fetch(&mut self, request: PendingFetch) -> Result<(), MailboxError> {
         let offered = self.offer(&request)?;
         if !offered.is_empty() || request.mode == FetchMode::Immediate {
-            // The caller may have timed out. The messages still count as offered.
+            // Ignore a send error: the caller may have timed out. The messages are still recorded
+            // as sent to the device.
             let _ = request.reply.send(Some(offered));
             return Ok(());
         }
@@ -412,8 +424,8 @@ impl MailboxState {
     fn offer(&mut self, request: &PendingFetch) -> Result<Vec<Arc<Message>>, MailboxError> {
         let (mailbox, now_ms) = (self.handle.mailbox, self.shard.time_ms());
         let PendingFetch { limit, max_bytes, after, .. } = *request;
-        // Create the delivery state before the read, so that it tracks every message that the read
-        // offers.
+        // Create the delivery state before reading from storage, so that it tracks every message
+        // that this read returns to the client.
         self.delivery()?;
         let mut offered = self.shard.read(|rows| {
             queries::pending_messages(rows, &mailbox, after, limit, max_bytes, now_ms)
@@ -448,14 +460,15 @@ impl MailboxState {
         Ok(())
     }
 
-    /// Resolves the items of a REST acknowledgement to message positions.
+    /// Converts the message ids and sequence numbers that a REST client acknowledged to the
+    /// positions of those messages in the mailbox.
     fn resolve(&mut self, items: &[AckItem]) -> Result<Vec<MessagePosition>, MailboxError> {
         let (mut positions, unknown) = self.delivery()?.resolve_acks(items);
         if !unknown.is_empty() {
             let mailbox = self.handle.mailbox;
             let device = self.shard.read(|rows| queries::device(rows, &mailbox))?;
-            // Look up each original id only once. Many items can be aliases of one id, and that id
-            // can match every message in the mailbox.
+            // Look up each message id without its suffix only once. Many acknowledged ids can
+            // differ only in their suffix, and one lookup can return every message in the mailbox.
             let mut by_id = HashMap::new();
             for item in unknown {
                 let found = match item {
@@ -488,7 +501,8 @@ impl MailboxState {
         Ok(positions)
     }
 
-    /// Finds the pending copy of a linked device's message that is exposed under `id`.
+    /// Finds a pending message that was copied from a linked device's mailbox. `id` is the id that
+    /// the recipient sees for the copy.
     fn find_copy(
         &self,
         device: Option<&DeviceRow>,

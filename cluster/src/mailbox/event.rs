@@ -37,7 +37,8 @@ pub(crate) enum MailboxEvent {
         generation: u32,
         /// Time at which the client connected, in milliseconds since the Unix epoch.
         connected_ms: u64,
-        /// The connection's flow control window.
+        /// The limit on messages that are pushed to the connection but not yet written to its
+        /// socket.
         window: DeliveryWindow,
         /// The messages that the connection has already received.
         resume: SubscriptionResume,
@@ -54,8 +55,8 @@ pub(crate) enum MailboxEvent {
         written: Vec<MessagePosition>,
         /// Messages that the device acknowledged.
         acked: Vec<MessagePosition>,
-        /// Receives the acknowledgements to propose, or [`UpdateResult::Unknown`] if the
-        /// subscription does not exist.
+        /// Receives the positions of the acknowledged messages, which the caller must commit
+        /// through Raft. Receives [`UpdateResult::Unknown`] if the subscription does not exist.
         reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
     },
     /// A REST client reads pending messages.
@@ -99,12 +100,15 @@ pub(crate) enum FetchMode {
     LongPoll,
 }
 
-/// The leader's result for one connection's update.
+/// The leader's response to one connection's report of the messages that it wrote and that its
+/// client acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UpdateResult {
-    /// The update was recorded, and a quorum has persisted its acknowledgements.
+    /// The leader recorded the connection's report, and a quorum has persisted the reported
+    /// acknowledgements.
     Confirmed,
-    /// The writes were recorded, but the acknowledgements may not have been committed.
+    /// The leader recorded which messages the connection wrote to its socket, but the reported
+    /// acknowledgements may not have been committed.
     Unconfirmed,
     /// The leader has no such subscription.
     Unknown,
@@ -117,8 +121,8 @@ pub(crate) struct Deliver {
     pub(crate) session_id: u64,
     /// The subscription's generation, which increases each time the connection resubscribes.
     pub(crate) generation: u32,
-    /// The delivery's number within the subscription, starting at 1. A gap indicates a lost
-    /// delivery.
+    /// Counts the deliveries (batches of messages) sent for this subscription, starting at 1. A gap
+    /// in the numbers shows that a delivery was lost.
     pub(crate) delivery_no: u64,
     /// The shard and term of the leader that sent the delivery.
     pub(crate) fence: Fence,

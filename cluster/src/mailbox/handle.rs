@@ -1,4 +1,5 @@
-//! The handle of a mailbox: its bounded inbox, and its saved state while it has no actor.
+//! The handle through which events reach a mailbox actor. It holds the actor's bounded inbox. While
+//! the mailbox is idle and has no actor, it also holds the mailbox's saved state.
 
 use std::{
     collections::VecDeque,
@@ -17,32 +18,35 @@ use crate::{
     model::{DeviceId, MailboxKey, MessageId},
 };
 
-/// Inbox capacity: enough for 2 full Raft entries that are all for one mailbox.
+/// Maximum number of events in a mailbox actor's inbox. This is enough for 2 full Raft entries
+/// whose commands are all for one mailbox.
 ///
-/// On overflow, the actor is stopped. Its connections resubscribe, and a new actor reads the
-/// mailbox from storage.
+/// If the inbox overflows, the actor is stopped. Its connections resubscribe, and a new actor reads
+/// the mailbox from storage.
 const MAX_INBOX_EVENTS: usize = 8192;
 /// Maximum number of events handled per check of the leader lease.
 const MAX_BATCH_EVENTS: usize = 128;
-/// Largest event buffer that is reused between batches. Most batches have 1 or 2 events, so reuse
-/// avoids an allocation per batch.
+/// Maximum capacity of a buffer that a mailbox actor reuses for its next batch of events. Most
+/// batches have 1 or 2 events, so reuse avoids an allocation per batch.
 const MAX_RETAINED_CAPACITY: usize = 4;
-/// Maximum number of removal events that are queued without waking the actor. They are handled with
-/// the next event or idle check.
+/// Maximum number of message removal events that are queued without waking the mailbox actor. The
+/// actor handles them with its next event, or when its idle timeout expires.
 pub(crate) const MAX_DEFERRED_EVENTS: usize = 32;
 
 /// The services that a mailbox actor needs from its node.
 pub(crate) trait MailboxHost: Send + Sync + 'static {
     /// Sends a delivery to the connection's node.
     fn deliver(&self, id: SubscriptionId, deliver: Deliver);
-    /// Closes a connection that was evicted because its device has too many connections.
+    /// Closes a connection whose subscription was ended because its device has too many
+    /// connections.
     fn on_subscription_dropped(&self, id: SubscriptionId, generation: u32);
-    /// Called when the actor stops because its mailbox has no subscribers or long polls left.
+    /// Called when a mailbox actor stops because its mailbox has no subscribers or long polls left.
     fn on_stopped(&self, handle: &Arc<MailboxHandle>);
-    /// Returns the lookup fingerprint for a recipient and message id, or `None` before the cluster
-    /// is formed.
+    /// Returns the keyed hash of a recipient and a message id, by which the shard looks up the
+    /// message. Returns `None` if this node is not part of a cluster yet.
     fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128>;
-    /// Starts an actor for a passivated mailbox that received an event.
+    /// Starts a new actor from a mailbox's saved state. Called when an idle mailbox without an
+    /// actor receives an event.
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
 }
 
@@ -50,17 +54,19 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
 /// its inbox.
 pub(crate) struct Run;
 
-/// A subscription's generation and the number of its last delivery.
+/// Identifies the last delivery that was sent to a connection. `generation` increases each time the
+/// connection resubscribes, and `delivery_no` counts the deliveries since then.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SubscriptionCursor {
     pub(crate) generation: u32,
     pub(crate) delivery_no: u64,
 }
 
-/// The saved state of an idle mailbox that has subscribers but no actor.
+/// The saved state of an idle mailbox whose actor has stopped although connections are still
+/// subscribed.
 ///
-/// An actor takes about 20 times as much memory as the saved state. The mailbox's next event starts
-/// a new actor from that state.
+/// A running actor takes about 20 times as much memory as this state. The mailbox's next event
+/// starts a new actor from this state.
 pub(crate) struct PassivatedMailbox {
     pub(crate) shard: ShardHandle,
     pub(crate) host: Arc<dyn MailboxHost>,
@@ -69,7 +75,7 @@ pub(crate) struct PassivatedMailbox {
 }
 
 impl PassivatedMailbox {
-    /// Starts an actor that resumes from this saved state.
+    /// Starts a new mailbox actor that continues from this saved state.
     pub(crate) fn activate(self: Box<Self>, handle: &Arc<MailboxHandle>) {
         let host = Arc::clone(&self.host);
         host.activate(handle, self);
@@ -85,14 +91,16 @@ pub(crate) enum TrySendError {
     Full,
 }
 
-/// Whether a message removal wakes the mailbox actor.
+/// Whether the mailbox actor is woken when a message is removed from its mailbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemovalPolicy {
-    /// Wakes the actor, because the removal may free window space for queued messages.
+    /// Wakes the mailbox actor when a message is removed. The removal may let the actor push
+    /// messages that wait because of a connection's flow control limit.
     #[default]
     Wake,
-    /// Queues the removal until the next event, because the actor has nothing to push. This is the
-    /// common case and saves a wakeup per message.
+    /// Does not wake the mailbox actor when a message is removed, because the actor has nothing to
+    /// push. The actor handles the removal with its next event. This is the common case and saves
+    /// one wakeup per message.
     Defer,
 }
 
@@ -100,14 +108,15 @@ pub(crate) enum RemovalPolicy {
 struct Inbox {
     events: VecDeque<MailboxEvent>,
     is_closed: bool,
-    /// Whether the actor is processing events or has already been woken.
+    /// Whether the mailbox actor is processing events or has already been woken.
     is_awake: bool,
-    /// Whether a message removal wakes the actor.
+    /// Whether the mailbox actor is woken when a message is removed from its mailbox.
     removal_policy: RemovalPolicy,
     actor: Option<ActorRef<Run>>,
-    /// The actor's waker, set while the actor waits for events.
+    /// The waker of the mailbox actor's task, set while the actor waits for events.
     waker: Option<Waker>,
-    /// The mailbox's saved state while it has no actor. The next event starts a new actor.
+    /// The state that the mailbox's last actor saved when it stopped for being idle. The next event
+    /// starts a new actor from this state.
     passivated: Option<Box<PassivatedMailbox>>,
 }
 
@@ -124,7 +133,7 @@ impl MailboxHandle {
         Self { mailbox, fence, inbox: Mutex::default() }
     }
 
-    /// Attaches a newly spawned actor to this handle and starts its event loop.
+    /// Connects a newly spawned mailbox actor to this inbox and starts the actor's event loop.
     pub(crate) fn attach(&self, actor: ActorRef<Run>) {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
@@ -132,14 +141,14 @@ impl MailboxHandle {
             return;
         }
         inbox.is_awake = true;
-        // The cast fails if the actor has already stopped. The supervisor then notifies the
-        // registry.
+        // Sending `Run` fails if the actor has already stopped. Ignore that error, because the
+        // supervisor reports the stopped actor to the mailbox registry.
         let _ = actor.cast(Run);
         inbox.actor = Some(actor);
     }
 
-    /// Queues an event, and reactivates the mailbox if it is passivated. On failure, returns the
-    /// event with the error.
+    /// Queues an event for the mailbox's actor. Starts a new actor if the previous one stopped for
+    /// being idle. On failure, returns the event with the error.
     pub(crate) fn try_send(
         self: &Arc<Self>,
         event: MailboxEvent,
@@ -160,7 +169,8 @@ impl MailboxHandle {
             inbox.is_awake = true;
             inbox.wake();
         }
-        // Events that arrive before the new actor is attached wait in the inbox.
+        // If the mailbox is idle and has no actor, start one from the saved state. Events that
+        // arrive before the new actor runs wait in the inbox.
         let passivated = inbox.passivated.take();
         drop(inbox);
         if let Some(passivated) = passivated {
@@ -181,7 +191,7 @@ impl MailboxHandle {
         }
     }
 
-    /// Returns `true` if the mailbox is passivated.
+    /// Returns `true` if the mailbox's actor has saved its state and stopped for being idle.
     #[cfg(test)]
     pub(crate) fn is_passivated(&self) -> bool {
         self.inbox.lock().passivated.is_some()
@@ -198,7 +208,7 @@ impl MailboxHandle {
         self.inbox.lock().actor.as_ref().map(|actor| actor.get_id())
     }
 
-    /// Waits until the actor has events to process. Returns `false` if the inbox is closed.
+    /// Waits until the mailbox actor has events to process. Returns `false` if its inbox is closed.
     pub(crate) async fn wait_for_work(&self) -> bool {
         poll_fn(|cx| {
             let mut inbox = self.inbox.lock();
@@ -219,8 +229,8 @@ impl MailboxHandle {
         std::mem::replace(&mut inbox.events, remaining)
     }
 
-    /// Completes a batch of events. The actor stays awake if more events are queued. `buffer` is
-    /// the emptied batch, whose allocation may be reused.
+    /// Called when the mailbox actor has processed a batch of events. The actor stays awake if more
+    /// events are queued. `buffer` is the batch's empty buffer, which may be reused for new events.
     pub(crate) fn finish_batch(
         &self,
         buffer: VecDeque<MailboxEvent>,
@@ -234,8 +244,8 @@ impl MailboxHandle {
         inbox.is_awake = !inbox.events.is_empty();
     }
 
-    /// Stores the mailbox's state and detaches its actor. Returns `false` if the inbox is closed or
-    /// a new event has arrived.
+    /// Saves the state of an idle mailbox in this handle, so that its actor can stop. Returns
+    /// `false` and saves nothing if the inbox is closed or a new event has arrived.
     pub(crate) fn passivate(&self, passivated: PassivatedMailbox) -> bool {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed || inbox.is_awake || !inbox.events.is_empty() {

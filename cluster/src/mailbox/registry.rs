@@ -1,4 +1,5 @@
-//! Registry of the active and passivated mailboxes that this node leads.
+//! Registry of the mailboxes in use on the shards that this node leads. Each has either a running
+//! actor or, while it is idle, a saved state.
 //!
 //! Actors are started on demand and stopped when the node loses leadership of their shard. A
 //! supervisor actor reports their failures.
@@ -18,8 +19,9 @@ use crate::{
     model::{MailboxKey, MailboxMap, ShardId},
 };
 
-/// Maximum number of active and passivated mailboxes per node: 10 times the connections that a node
-/// is sized for. Requests for further mailboxes fail as overloaded.
+/// Maximum number of mailboxes per node that have a running actor or a saved actor state. This is
+/// 10 times the number of connections that a node is designed for. Requests for further mailboxes
+/// fail as overloaded.
 const MAX_MAILBOXES: usize = 200_000;
 
 /// Receives notifications of mailbox actor failures.
@@ -41,7 +43,7 @@ impl MailboxRegistry {
         let args = SupervisorState { watcher };
         let spawned = ActorRuntime::spawn_instant(None, MailboxSupervisor, args);
         let (supervisor, _) = spawned.expect("spawning an unnamed actor cannot fail");
-        // `start` is called only once, so the cell is empty.
+        // Setting the supervisor cannot fail, because `start` is called only once.
         let _ = self.supervisor.set(supervisor);
     }
 
@@ -82,7 +84,7 @@ impl MailboxRegistry {
         Err(TrySendError::Closed)
     }
 
-    /// Returns the mailbox's handle if the mailbox is active or passivated.
+    /// Returns the mailbox's handle if the mailbox has a running actor or a saved actor state.
     pub(crate) fn get(&self, mailbox: &MailboxKey) -> Option<Arc<MailboxHandle>> {
         self.handles.read().get(mailbox).cloned()
     }
@@ -93,7 +95,8 @@ impl MailboxRegistry {
         mailboxes.values().find(|handle| handle.actor_id() == Some(actor)).cloned()
     }
 
-    /// Removes a handle from the registry, unless a newer handle has replaced it.
+    /// Removes a mailbox's handle from the registry, unless a newer handle for the same mailbox has
+    /// replaced it.
     pub(crate) fn remove(&self, handle: &Arc<MailboxHandle>) {
         let mut mailboxes = self.handles.write();
         if mailboxes.get(&handle.mailbox).is_some_and(|existing| Arc::ptr_eq(existing, handle)) {
@@ -102,7 +105,7 @@ impl MailboxRegistry {
         }
     }
 
-    /// Starts an actor for a passivated mailbox.
+    /// Starts a new actor for an idle mailbox, from the state that its previous actor saved.
     pub(crate) fn reactivate(
         &self,
         handle: &Arc<MailboxHandle>,
@@ -117,12 +120,14 @@ impl MailboxRegistry {
         };
         match self.supervisor.get() {
             Some(supervisor) => spawn_actor(supervisor, args),
-            // Not expected: without a supervisor, no actor could have run and passivated.
+            // The supervisor should always exist here, because the mailbox's previous actor could
+            // not have run without it.
             None => handle.close(),
         }
     }
 
-    /// Closes a shard's mailboxes, except those opened under `fence`.
+    /// Stops the actors of a shard's mailboxes, except those that were started in the Raft term of
+    /// `fence`.
     pub(crate) fn close_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let mut closed = Vec::new();
         let mut mailboxes = self.handles.write();

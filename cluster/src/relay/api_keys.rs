@@ -18,7 +18,8 @@ use crate::model::{MailboxKey, SLOT_COUNT, ShardId, Slot};
 
 /// Prefix of every API key.
 const PREFIX: &str = "hg1_";
-/// Decoded length of an API key: slot (2 bytes), key id (8 bytes) and secret (32 bytes).
+/// Length of an API key after Base64 decoding: the device's hash slot (2 bytes), the key id (8
+/// bytes) and the secret (32 bytes).
 const KEY_BYTES: usize = 42;
 /// Capacity of a node's API key cache: 10 times the connections that the node is sized for.
 const MAX_CACHED_KEYS: usize = 100_000;
@@ -31,7 +32,7 @@ pub(crate) struct KeyParts {
 }
 
 impl KeyParts {
-    /// Generates a random API key for a device in `slot`.
+    /// Generates a random API key for a device whose id hashes to `slot`.
     pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
         let mut secret = [0; 32];
         env.entropy.fill(&mut secret);
@@ -62,8 +63,8 @@ impl KeyParts {
         ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
     }
 
-    /// Returns the hash that the shard stores: BLAKE3 of the slot, key id and secret, keyed with
-    /// the cluster's secret key.
+    /// Returns the hash of this API key that the shard stores. It is the BLAKE3 hash of the key's
+    /// fields (`slot`, `key_id` and `secret`), keyed with the cluster's secret key.
     ///
     /// The key id acts as a salt, so equal secrets have different hashes.
     pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
@@ -89,18 +90,19 @@ struct CachedKey {
     grant: Grant,
 }
 
-/// Cache of the API keys used on this node. An entry is valid only while the leader's grant for it
-/// is valid.
+/// Cache of the API keys used on this node. A cached key is valid only as long as the lease under
+/// which the shard's leader returned it.
 #[derive(Default)]
 pub(crate) struct KeyCache {
     entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
-    /// Revocation counters, indexed by slot modulo 32. They prevent caching a key that was revoked
-    /// during its lookup.
+    /// Counters of API key revocations, indexed by the key's hash slot modulo 32. They prevent
+    /// caching a key that was revoked while it was being looked up.
     epochs: [AtomicU64; 32],
 }
 
 impl KeyCache {
-    /// Returns a cached key record with its shard and the grant under which it was cached.
+    /// Returns the cached record of an API key, the key's shard, and the leader's lease under which
+    /// the key was cached.
     pub(crate) fn get(&self, slot: Slot, key_id: u64) -> Option<(KeyRecord, ShardId, Grant)> {
         let entries = self.entries.lock();
         let cached = entries.get(&(slot, key_id))?;
@@ -111,15 +113,16 @@ impl KeyCache {
         &self.epochs[usize::from(slot.0) % self.epochs.len()]
     }
 
-    /// Returns the slot's revocation counter. Read the counter before looking up a key, and pass it
-    /// to `insert`.
+    /// Returns a counter that increases whenever an API key in this hash slot is revoked. Read the
+    /// counter before looking up a key, and pass the value to `insert`.
     pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
         self.epochs(slot).load(Ordering::Acquire)
     }
 
-    /// Caches a key, unless the slot's revocation counter has changed from `revocation_epoch`.
+    /// Caches an API key, unless a revocation may have occurred while the key was looked up.
+    /// `revocation_epoch` is the value of the revocation counter before the lookup.
     ///
-    /// If the cache is full, entries with invalid grants are evicted first.
+    /// If the cache is full, keys whose lease is no longer valid are evicted first.
     pub(crate) fn insert(
         &self,
         (slot, key_id): (Slot, u64),
@@ -165,7 +168,7 @@ impl KeyCache {
 /// Whether the result of an API key lookup is safe to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CacheInsertResult {
-    /// No revocation occurred during the lookup, so the key record can be used.
+    /// No API key revocation occurred while the key was looked up, so the key's record can be used.
     Valid,
     /// A revocation occurred during the lookup, so the lookup must be repeated.
     Stale,

@@ -1,7 +1,8 @@
-//! Automatic approval of the recipients that a device writes to.
+//! Automatically approves the recipients of a device's messages as its contacts.
 //!
-//! A device with the `Contacted` accept policy accepts messages only from devices that it has
-//! written to. Its mailbox must record each recipient before the first reply can arrive.
+//! A device with the `Contacted` accept policy accepts messages only from devices to which it has
+//! sent a message. Each recipient must therefore be recorded as a contact before its first reply
+//! can arrive.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -42,8 +43,8 @@ pub(crate) async fn propose_change(
     }
 }
 
-/// Contacts that this node recently recorded, keyed by the sender's mailbox and the recipient's
-/// fingerprint.
+/// The contacts that this node recently approved on behalf of senders, keyed by the sender's
+/// mailbox and a hash of the recipient's device id.
 #[derive(Default)]
 pub(crate) struct ContactCache(Mutex<BTreeMap<(MailboxKey, u64), Instant>>);
 

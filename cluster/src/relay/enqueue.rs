@@ -9,8 +9,9 @@ use crate::{
     model::{MailboxKey, MessageId},
 };
 
-/// Builds the enqueue command for a message, without ordering information. The origin is included
-/// only if all nodes support `SenderControls`.
+/// Builds the command that stores a message in its mailbox, without information about the send
+/// order. `origin` (the kind of sender) is included only if all nodes support the feature
+/// `SenderControls`.
 pub(crate) fn build_enqueue(
     message: NewMessage,
     origin: MessageOrigin,
@@ -39,8 +40,8 @@ pub(crate) fn build_enqueue(
     }
 }
 
-/// Builds the receipt that is stored with a message and sent to its sender on acknowledgement or
-/// expiry.
+/// Builds the delivery receipt for a message. The receipt is stored with the message, and is sent
+/// to the message's sender when the message is acknowledged or expires.
 fn build_receipt(
     message: &NewMessage,
     (mailbox, fingerprint): (MailboxKey, u128),

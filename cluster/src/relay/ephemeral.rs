@@ -52,12 +52,13 @@ impl LocationEntry {
     }
 }
 
-/// Forwards ephemeral frames to the nodes that hold the recipient's connections.
+/// Forwards frames of live data, such as call audio, to the nodes to which the recipient is
+/// connected. The frames are never stored.
 pub(crate) struct EphemeralRouter {
     router: Arc<ShardRouter>,
     sessions: Arc<SessionIndex>,
-    /// Cached locations, keyed by recipient and sender fingerprint, because a recipient may block
-    /// some senders.
+    /// Cache of the nodes to which each recipient is connected. The key also includes a hash of the
+    /// sender's id, because a recipient may block some senders.
     cache: Mutex<BTreeMap<(MailboxKey, u64), Arc<LocationEntry>>>,
 }
 
@@ -66,7 +67,7 @@ impl EphemeralRouter {
         Self { router, sessions, cache: Mutex::default() }
     }
 
-    /// Forwards a frame to the recipient's connections.
+    /// Forwards a frame of live data, such as call audio, to the recipient's connections.
     pub(crate) async fn forward(
         &self,
         frame: EphemeralFrame,
@@ -77,7 +78,8 @@ impl EphemeralRouter {
         let shard = topology.shard_of(mailbox.slot());
         let sender = fingerprint::hash_sender(&frame.sender, &topology.settings.secret_key);
         let entry = self.cache_entry((mailbox, sender));
-        // Concurrent frames for the same recipient and sender share one lookup.
+        // Concurrent frames with the same recipient and sender share one request for the nodes to
+        // which the recipient is connected.
         let location = entry.location.get_or_try_init(|| self.locate((mailbox, sender), deadline));
         let location = tokio::time::timeout_at(deadline, location)
             .await
@@ -106,8 +108,8 @@ impl EphemeralRouter {
         Ok(outcome)
     }
 
-    /// Pushes a peer's frame to the recipient's local connections, or notifies the peer that there
-    /// are none.
+    /// Pushes a frame of live data from another node to the recipient's connections on this node.
+    /// If there are no such connections, notifies the other node.
     pub(crate) fn on_frame(&self, from: NodeId, mailbox: MailboxKey, payload: &Bytes) {
         if self.sessions.push_ephemeral(&mailbox, payload) {
             return;

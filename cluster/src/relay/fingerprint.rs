@@ -4,7 +4,8 @@ use heliograph_cluster_api::NewMessage;
 
 use crate::model::{DeviceId, MessageId};
 
-/// The keyed hashes of a message that go into an [`crate::machine::Enqueue`] command.
+/// The keyed hashes by which a shard identifies a message, its sender and its content. They are
+/// part of the [`crate::machine::Enqueue`] command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprints {
     /// Keyed hash of the recipient and the message id.
@@ -16,8 +17,8 @@ pub(crate) struct Fingerprints {
 }
 
 impl Fingerprints {
-    /// Computes a message's fingerprints with the cluster's secret key. Every node gets the same
-    /// result.
+    /// Computes the hashes of a message's id, sender and content, keyed with the cluster's secret
+    /// key. Every node gets the same result.
     pub(crate) fn new(message: &NewMessage, key: &[u8; 32]) -> Self {
         Self {
             message: hash_message_id(&message.recipient, &message.message_id, key),
@@ -27,17 +28,17 @@ impl Fingerprints {
     }
 }
 
-/// Returns the fingerprint of a message's content.
+/// Returns the keyed hash of a message's content.
 pub(crate) fn hash_content(content: &[u8], key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(key, b"content", [content]))
 }
 
-/// Returns the fingerprint that identifies a device as a sender.
+/// Returns the keyed hash of a device id, by which shards identify a sender.
 pub(crate) fn hash_sender(sender: &DeviceId, key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(key, b"sender", [sender.as_str().as_bytes()]))
 }
 
-/// Returns the fingerprint of a recipient and a message id.
+/// Returns the keyed hash of a recipient and a message id, by which shards look up a message.
 pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 32]) -> u128 {
     let hash = digest(key, b"message", [recipient.as_str().as_bytes(), id.as_str().as_bytes()]);
     let mut bytes = [0; 16];

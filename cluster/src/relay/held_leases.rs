@@ -1,7 +1,9 @@
-//! The leases that this node holds from shard leaders.
+//! The leases that shard leaders have granted to this node. A lease keeps this node's mailbox
+//! subscriptions and cached API keys valid.
 //!
-//! A lease is counted from when it was requested, so it expires here before it expires on the
-//! leader. This module does no I/O. The caller passes in the current time.
+//! This node measures a lease's duration from the time it sent the request, so the lease expires
+//! here before it expires on the leader. This module does no I/O. The caller passes in the current
+//! time.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,8 @@ use tokio::time::Instant;
 use super::leader::granted_leases::LEASE_TTL;
 use crate::model::ShardId;
 
-/// The leader, lease id and term under which a subscription or API key was granted.
+/// Identifies the lease under which a shard's leader accepted a mailbox subscription or allowed an
+/// API key to be cached: the leader's node, the lease id and the Raft term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) node: NodeId,
@@ -19,12 +22,14 @@ pub(crate) struct Grant {
     pub(crate) term: u64,
 }
 
-/// A lease that must be renewed at a leader.
+/// A lease on mailbox subscriptions and cached API keys that this node must renew with the leader
+/// that granted it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Renewal {
     pub(crate) node: NodeId,
     pub(crate) lease: u64,
-    /// The shards that the lease covers, each with the term in which it was granted.
+    /// The shards for which the leader granted the lease, each with the leader's Raft term at that
+    /// time.
     pub(crate) shards: Vec<(ShardId, u64)>,
 }
 
@@ -32,21 +37,23 @@ pub(crate) struct Renewal {
 struct HeldLease {
     lease: u64,
     valid_until: Instant,
-    /// The shards that the lease covers, each with the term in which it was granted.
+    /// The shards for which the leader granted the lease, each with the leader's Raft term at that
+    /// time.
     shards: BTreeMap<ShardId, u64>,
 }
 
-/// The leases that this node holds, one per leader node.
+/// The leases that keep this node's mailbox subscriptions and cached API keys valid. There is one
+/// lease from each node that leads a shard in use.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLeases {
     nodes: BTreeMap<NodeId, HeldLease>,
 }
 
 impl HeldLeases {
-    /// Records a grant for `shard`. Returns the shards whose earlier grants are now invalid, or
-    /// `None` if this grant is itself stale.
+    /// Records that the leader of `shard` has granted this node a lease. Returns the shards whose
+    /// earlier leases are now invalid, or `None` if `grant` is itself outdated.
     ///
-    /// A new lease id from the same leader means that the leader has dropped the previous lease.
+    /// If the same leader returns a new lease id, it has discarded the previous lease.
     pub(crate) fn on_granted(
         &mut self,
         shard: ShardId,
@@ -66,7 +73,8 @@ impl HeldLeases {
         let held = self.nodes.entry(grant.node).or_insert_with(new_lease);
         if held.lease != grant.lease {
             if valid_until < held.valid_until {
-                // This is a delayed response, and a newer lease has already replaced its lease.
+                // The leader's response was delayed. Ignore the lease in it, because this node
+                // already holds a newer lease from the same leader.
                 return None;
             }
             invalidated.extend(std::mem::replace(held, new_lease()).shards.into_keys());
@@ -81,7 +89,8 @@ impl HeldLeases {
         Some(invalidated)
     }
 
-    /// Returns `true` if the grant's lease and term are still valid for the shard.
+    /// Returns `true` if this node still holds the lease in `grant` for the shard: the lease has
+    /// not expired, and the shard's Raft term is unchanged.
     pub(crate) fn is_valid(&self, shard: ShardId, grant: Grant, now: Instant) -> bool {
         let Some(held) = self.nodes.get(&grant.node) else { return false };
         held.lease == grant.lease
@@ -89,7 +98,8 @@ impl HeldLeases {
             && held.shards.get(&shard) == Some(&grant.term)
     }
 
-    /// Returns the leases that are in use and must be renewed.
+    /// Returns the leases from shard leaders that still cover at least one shard, and that must
+    /// therefore be renewed.
     pub(crate) fn renewals(&self) -> Vec<Renewal> {
         let leases = self.nodes.iter().filter(|(_, held)| !held.shards.is_empty());
         leases
@@ -100,8 +110,9 @@ impl HeldLeases {
             .collect()
     }
 
-    /// Extends a lease from the renewal's send time `sent_at`, and removes the shards that the node
-    /// no longer leads.
+    /// Extends a lease after the leader `node` has renewed it. The new period starts at `sent_at`,
+    /// when the renewal request was sent. Removes `lost_shards`, which `node` no longer leads, from
+    /// the lease.
     pub(crate) fn on_renewed(
         &mut self,
         node: NodeId,
@@ -119,8 +130,8 @@ impl HeldLeases {
         }
     }
 
-    /// Removes a lease that the leader no longer recognizes. Returns the shards whose grants are
-    /// now invalid.
+    /// Removes a lease that the leader `node` no longer recognizes. Returns the shards whose
+    /// subscriptions and cached API keys are now invalid.
     pub(crate) fn on_unknown_lease(&mut self, node: NodeId, lease: u64) -> Vec<ShardId> {
         if self.nodes.get(&node).is_some_and(|held| held.lease == lease) {
             return self.on_node_lost(node);
@@ -128,15 +139,15 @@ impl HeldLeases {
         Vec::new()
     }
 
-    /// Removes the lease from a leader that is unreachable. Returns the shards whose grants are now
-    /// invalid.
+    /// Removes the lease that was granted by `node`, because that node is unreachable. Returns the
+    /// shards whose subscriptions and cached API keys are now invalid.
     pub(crate) fn on_node_lost(&mut self, node: NodeId) -> Vec<ShardId> {
         let held = self.nodes.remove(&node);
         held.map(|held| held.shards.into_keys().collect()).unwrap_or_default()
     }
 
-    /// Records that `node` leads `shard` in `term`. Returns `true` if this invalidates an existing
-    /// grant.
+    /// Records that `node` leads `shard` in `term`. Returns `true` if this node held a lease for
+    /// the shard from an earlier leader or term, which is now invalid.
     pub(crate) fn on_leader_changed(&mut self, shard: ShardId, node: NodeId, term: u64) -> bool {
         let mut invalidated = false;
         for (leader, held) in &mut self.nodes {

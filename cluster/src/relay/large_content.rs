@@ -104,8 +104,8 @@ impl LargeContent {
         match self.blobs.reader.read(shard, blob, 0, deadline).await {
             Ok(content) => {
                 message.blob = None;
-                // A copy for a linked device stores a prefix inline, which goes before the blob's
-                // content.
+                // If the message is a copy for a linked device, `content` holds a short prefix. Put
+                // that prefix before the content that was read from the blob.
                 message.content = match message.content.is_empty() {
                     true => content,
                     false => [message.content, content].concat().into(),
@@ -119,10 +119,11 @@ impl LargeContent {
     }
 }
 
-/// Removes the request's blob and returns `true` if the shard rejected the upload.
+/// Checks whether the shard rejected the uploaded content (the blob) of a message. If so, removes
+/// the blob from the request and returns `true`.
 ///
-/// A shard rejects an upload if its voters have changed or the upload has expired. The caller must
-/// then upload again.
+/// A shard rejects a blob if the shard's voters have changed or the upload has expired. The caller
+/// must then upload the content again.
 pub(crate) fn reset_if_upload_rejected(
     request: &mut RelayRequest,
     response: &RelayResponse,

@@ -173,7 +173,8 @@ impl RelayService {
         Arc::clone(&self.service.dispatch_signal)
     }
 
-    /// Returns whether a salvaged message waits in its mailbox or has recently left it.
+    /// Returns whether a message that was found in a saved copy of a diverged replica is still in
+    /// its mailbox, or was recently removed from it.
     pub(crate) async fn contains_message(
         &self,
         message: &StoredMessage,
@@ -182,7 +183,8 @@ impl RelayService {
         replay::contains_message(&self.router, message, deadline).await
     }
 
-    /// Stores a salvaged message again.
+    /// Stores a message in its mailbox again. The message was recovered from a saved copy of a
+    /// diverged replica.
     pub(crate) async fn replay(
         &self,
         message: StoredMessage,

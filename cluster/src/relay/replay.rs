@@ -1,4 +1,5 @@
-//! Stores messages again that were salvaged from a diverged replica.
+//! Puts recovered messages back into their mailboxes. The messages come from the saved copy of a
+//! replica whose data differed from the leader's.
 
 use heliograph_cluster_api::{Accepted, RelayError};
 use tokio::time::Instant;
@@ -15,10 +16,10 @@ use crate::{
     model::MAX_INLINE_CONTENT_BYTES,
 };
 
-/// Returns whether the message waits in its mailbox or has recently left it.
+/// Returns whether the message is still in its mailbox or was recently removed from it.
 ///
-/// Unlike deduplication, this also finds a waiting message that is older than the deduplication
-/// window.
+/// Sending the message again would detect a duplicate only within the deduplication window. This
+/// check also finds older messages that are still in the mailbox.
 pub(crate) async fn contains_message(
     router: &ShardRouter,
     message: &StoredMessage,
@@ -64,7 +65,8 @@ pub(crate) async fn replay(
         content,
         order: SendOrder::default(),
         blob: None,
-        // The message was accepted once, so the sender's quota does not apply again.
+        // The cluster already accepted this message once. Use an origin that is exempt from the
+        // sender's quota, so that the quota does not apply a second time.
         origin: MessageOrigin::Entity,
         receipt: None,
     });

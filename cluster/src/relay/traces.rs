@@ -44,7 +44,8 @@ impl MessageTracer {
         let span = span
             .with_attribute("sender", self.pseudonym(&message.sender))
             .with_attribute("recipient", self.pseudonym(&message.recipient))
-            // A rounded size is precise enough for latency analysis.
+            // Record the content size rounded up to a power of two, which is precise enough for
+            // latency analysis.
             .with_attribute(
                 "bytes_max",
                 AttributeValue::Number(message.content.len().next_power_of_two() as u64),

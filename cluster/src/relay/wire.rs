@@ -64,12 +64,12 @@ pub(crate) enum RelayRequest {
     },
     /// Registers a device or issues it another API key. The response is [`RelayResponse::Done`].
     Register(Register),
-    /// Looks up an API key and leases it to the requesting node. The response is
-    /// [`RelayResponse::Key`].
+    /// Looks up an API key, and allows the requesting node to cache the key while its lease is
+    /// valid. The response is [`RelayResponse::Key`].
     Authenticate {
         /// Boot id of the requesting process.
         boot_id: u64,
-        /// The slot that is encoded in the API key.
+        /// The device's hash slot, which is encoded in the API key and determines the shard.
         slot: Slot,
         /// The key id that is encoded in the API key.
         key_id: u64,
@@ -107,12 +107,14 @@ pub(crate) enum RelayRequest {
         /// Session ids of the connections that have closed.
         closed: Vec<u64>,
     },
-    /// Renews the lease that covers the requesting node's subscriptions and API keys. The response
-    /// is [`RelayResponse::Renewed`] or [`RelayResponse::UnknownLease`].
+    /// Renews the lease that keeps the requesting node's mailbox subscriptions and cached API keys
+    /// valid. The response is [`RelayResponse::Renewed`] or [`RelayResponse::UnknownLease`].
     Renew {
-        /// Id of the lease to renew.
+        /// Id of the lease to renew. The lease keeps the requesting node's subscriptions and cached
+        /// API keys valid.
         lease: u64,
-        /// The shards that the lease covers, each with the term in which it was granted.
+        /// The shards for which the leader granted the lease, each with the leader's Raft term at
+        /// that time.
         shards: Vec<(ShardId, u64)>,
         /// Session id and last delivery number of each connection that received deliveries since
         /// the last renewal.
@@ -132,7 +134,8 @@ pub(crate) enum RelayRequest {
         entity: EntityAddress,
         /// The ranges of rows to read.
         ranges: Vec<RowRange>,
-        /// If set, the leader acquires the entity's write lock for this change before reading.
+        /// The change that this read prepares, if any. The leader acquires the entity's write lock
+        /// for that change before it reads the rows.
         lock_for: Option<ChangeCause>,
     },
     /// Applies an entity command to a shard. The response is [`RelayResponse::Done`].
@@ -167,7 +170,7 @@ pub(crate) enum RelayRequest {
     LocateFor {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// The sender's fingerprint.
+        /// Keyed hash of the sender's device id.
         sender: u64,
     },
     /// Queries a message's status and optionally cancels the message. The response is
@@ -187,7 +190,7 @@ pub(crate) enum RelayRequest {
         shard: ShardId,
         /// The device whose sent messages are deleted.
         sender: DeviceId,
-        /// The slot at which the purge starts.
+        /// The hash slot at which the search for the sender's messages starts.
         from: Slot,
     },
     /// Lists devices or looks up one device. The response is [`RelayResponse::Devices`].
@@ -202,7 +205,7 @@ pub(crate) enum RelayRequest {
     Contact {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// Fingerprint of the contact to look up.
+        /// Keyed hash of the device id of the contact to look up.
         contact: u64,
     },
     /// Sets or redeems a recovery code. The response is [`RelayResponse::Done`], sent once no node
@@ -230,12 +233,15 @@ pub(crate) enum RelayRequest {
         /// Hashes of the senders' device ids.
         senders: Vec<u64>,
     },
-    /// Retains messages for a connection that has closed. The response is [`RelayResponse::Done`].
-    /// Requires the feature `RetainedMessages`.
+    /// Marks messages as retained, on behalf of a connection that has closed. A retained message
+    /// stays in the mailbox for a while but is not pushed again.
+    ///
+    /// The response is [`RelayResponse::Done`]. Requires the feature `RetainedMessages`.
     Retain {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// The messages that an early Pong confirmed.
+        /// The messages that the client confirmed only with an automatic WebSocket Pong. The client
+        /// application may have missed them.
         items: Vec<MessagePosition>,
     },
 }
@@ -258,12 +264,14 @@ pub(crate) struct MessageStatusRequest {
 /// A node's request to update its entity watches on a shard and poll for changes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WatchRequest {
-    /// Random lease id. The node chooses a new id each time it registers its watches from scratch.
+    /// A random id for the lease under which the leader keeps this node's entity watches. The node
+    /// chooses a new id each time it registers all of its watches again.
     pub(crate) lease: u64,
-    /// Whether this is the first request under the lease, which allows the leader to create the
-    /// lease.
+    /// Whether this is the node's first request with this lease id. The leader creates a lease for
+    /// entity watches only on such a request.
     pub(crate) is_first: bool,
-    /// Sequence number of the last change that the node has received.
+    /// Sequence number of the last entity change that the requesting node has received from the
+    /// leader.
     pub(crate) acked_seq: u64,
     /// Entities to start watching.
     pub(crate) added: Vec<EntityAddress>,
@@ -286,17 +294,19 @@ pub(crate) struct SubscribeEntry {
     pub(crate) key_id: u64,
     /// Time at which the client connected, in milliseconds since the Unix epoch.
     pub(crate) connected_ms: u64,
-    /// The connection's flow control window.
+    /// The limit on messages that are pushed to the connection but not yet written to its socket.
     pub(crate) window: DeliveryWindow,
     /// Messages pushed to the connection but not yet written, each with its content size in bytes.
     pub(crate) in_flight: Vec<(Priority, u64, u32)>,
     /// Messages written to the client but not yet acknowledged.
     pub(crate) delivered: Vec<MessagePosition>,
-    /// Acknowledged by the device, but not yet confirmed by the shard.
+    /// Messages that the device has acknowledged, but whose acknowledgement the shard has not yet
+    /// confirmed as committed.
     pub(crate) unconfirmed: Vec<MessagePosition>,
 }
 
-/// The messages that one connection has written and acknowledged since its last update.
+/// One connection's report to the leader: the messages that it wrote to its socket and that its
+/// client acknowledged since the previous report.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct UpdateEntry {
     /// The connection's session id, which is unique on its node.
@@ -307,7 +317,9 @@ pub(crate) struct UpdateEntry {
     pub(crate) written: Vec<MessagePosition>,
     /// Messages that the device acknowledged.
     pub(crate) acked: Vec<MessagePosition>,
-    /// Confirmed by an early Pong. Empty unless the feature `RetainedMessages` is enabled.
+    /// Messages that the client confirmed only with an automatic WebSocket Pong. The shard keeps
+    /// them for a while but does not push them again. Empty unless the feature `RetainedMessages`
+    /// is enabled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) retained: Vec<MessagePosition>,
 }
@@ -358,16 +370,16 @@ pub(crate) enum RelayResponse {
     Messages(Vec<Arc<Message>>),
     /// The result of an API key lookup.
     Key {
-        /// The lease under which the key may be cached. `None` if the key is unknown or the node
-        /// holds too many keys.
+        /// Id of the lease during which the requesting node may cache the API key. `None` if the
+        /// key is unknown or the node already caches too many keys.
         lease: Option<u64>,
         /// The leader's term.
         term: u64,
         /// The key's record, or `None` if the key is unknown.
         key: Option<KeyRecord>,
     },
-    /// The revocation is complete: cluster-wide for a leader's response, or locally for a lease
-    /// holder's response.
+    /// The API keys are revoked. If a shard's leader sends this response, no node accepts the keys
+    /// any more. If a node that cached the keys sends it, that node no longer accepts them.
     Revoked,
     /// The nodes that hold the device's connections.
     Nodes(Vec<NodeId>),
@@ -382,16 +394,16 @@ pub(crate) enum RelayResponse {
     },
     /// The response to [`RelayRequest::Update`], with one result for each entry.
     Updated(Vec<UpdateResult>),
-    /// The lease was extended by 1 s.
+    /// The lease on the requesting node's subscriptions and cached API keys was extended by 1 s.
     Renewed {
         /// Shards that the responding node no longer leads in the term given in the request.
         lost_shards: Vec<ShardId>,
-        /// Sessions that are missing a delivery, each with the number of the last delivery that
-        /// should have arrived.
+        /// Sessions that have not received all deliveries that the leader sent them. Each pair is a
+        /// session id and the number of the last delivery that should have arrived.
         lagging: Vec<(u64, u64)>,
     },
-    /// The leader does not recognize the lease. All subscriptions, keys and watches under the lease
-    /// are invalid.
+    /// The leader does not recognize the lease id in the request. All mailbox subscriptions, cached
+    /// API keys and entity watches that depend on that lease are invalid.
     UnknownLease,
     /// The entity rows requested by [`RelayRequest::ReadEntity`].
     View(EntityView),
@@ -408,8 +420,8 @@ pub(crate) enum RelayResponse {
     /// The response to [`RelayRequest::MessageStatus`]. Holds `None` if the message is unknown.
     #[serde(rename = "Fate")]
     MessageStatus(Option<MessageStatus>),
-    /// The response to [`RelayRequest::PurgeSender`]: the number of deleted messages and the slot
-    /// to continue from, if any.
+    /// The response to [`RelayRequest::PurgeSender`]. Contains the number of deleted messages, and
+    /// the hash slot at which the next request must continue (`None` if the shard is finished).
     #[serde(rename = "Dropped")]
     Purged(u32, Option<Slot>),
     /// The response to [`RelayRequest::Devices`].
@@ -436,7 +448,7 @@ pub(crate) enum RelayResponse {
 /// The watched entities that changed since the node's last acknowledgement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct EntityChanges {
-    /// Sequence number of the last change in this response.
+    /// Sequence number of the last entity change that this response reports.
     pub(crate) last_seq: u64,
     /// Addresses of the changed entities.
     pub(crate) entities: Vec<EntityAddress>,
@@ -493,7 +505,8 @@ pub(crate) enum RelayNotice {
         /// The subscription's generation, which increases each time the connection resubscribes.
         generation: u32,
     },
-    /// An ephemeral frame for a device's connections.
+    /// A frame of live data for a device's connections, such as call audio. The frame is never
+    /// stored.
     #[serde(rename = "Live")]
     Ephemeral {
         /// Key of the device's mailbox.
@@ -508,12 +521,14 @@ pub(crate) enum RelayNotice {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Informs the leader that a subscribed session no longer exists.
+    /// Informs the shard's leader that a client connection has closed, although the leader still
+    /// has a mailbox subscription for it.
     Orphaned {
         /// Id of the session that no longer exists.
         session_id: u64,
     },
-    /// A leader's broadcast of the heaviest senders in its shard.
+    /// A shard leader's report to all other nodes, listing the senders that use the most storage in
+    /// its shard.
     #[serde(rename = "Sums")]
     SenderUsage(ShardUsageReport),
 }
@@ -524,10 +539,11 @@ pub(crate) struct ShardUsageReport {
     pub(crate) shard: ShardId,
     /// The reporting leader's term. A report from a later term takes precedence.
     pub(crate) term: u64,
-    /// Usage of the heaviest senders, identified by the hash of their device id.
+    /// The storage usage of the senders that use the most storage in the shard. Each sender is
+    /// identified by the hash of its device id.
     pub(crate) senders: Vec<(u64, UsageTotals)>,
-    /// Size in MiB of the pending messages whose senders had been registered for less than 24 hours
-    /// when they sent them.
+    /// Total size of the pending messages from new devices, in MiB. A device counts as new if it
+    /// had been registered for less than 24 hours when it sent the message.
     pub(crate) new_device_mib: u64,
 }
 
@@ -763,7 +779,7 @@ pub(crate) mod tests {
         requests
     }
 
-    /// Returns samples of the requests that were added with sender controls.
+    /// Returns samples of the request types that were added with the `SenderControls` feature.
     fn sender_feature_requests() -> Vec<RelayRequest> {
         vec![
             RelayRequest::Enqueue(Enqueue { origin: MessageOrigin::NewDevice, ..enqueue() }),

@@ -37,7 +37,7 @@ impl BlobService for InMemoryBlobs {
     fn start_upload(&self, _: &EntityId) -> Result<Upload, BlobError> {
         let mut state = self.state.lock();
         state.uploads_started += 1;
-        // Start the id with the upload's deadline, as the real blob service does.
+        // The first 8 bytes of the blob id are the upload's deadline, as in the real blob service.
         let now_ms = heliograph_cluster_api::Env::system().clock.wall_ms();
         let deadline_ms = u128::from(now_ms) + Blob::UPLOAD_LEASE.as_millis();
         Ok(Upload { id: (deadline_ms << 64 | state.uploads_started).to_be_bytes(), key: [7; 32] })

@@ -191,7 +191,7 @@ struct State {
     devices: HashMap<DeviceId, [u8; 32]>,
     /// Devices that have never proved their public key with a signature.
     unproven: HashSet<DeviceId>,
-    /// Unproven devices that have never used an API key.
+    /// Devices that have never signed a registration and have never used an API key.
     unused: HashSet<DeviceId>,
     banned: HashSet<DeviceId>,
     recovery_codes: HashMap<DeviceId, RecoveryCodes>,
@@ -222,7 +222,8 @@ struct State {
 struct Mailbox {
     next: [u64; PRIORITY_COUNT],
     pending: Vec<Message>,
-    /// The entries of `pending` that are retained. They never expire.
+    /// The positions of the messages in `pending` that a client confirmed only with a WebSocket
+    /// Pong. In this fake, such messages never expire.
     retained: HashSet<(Priority, u64)>,
     accept_policy: AcceptPolicy,
     contacts: HashMap<DeviceId, ContactState>,
@@ -373,13 +374,15 @@ impl InMemoryRelay {
         state.issue_key(&device)
     }
 
-    /// Returns the number of a device's retained messages.
+    /// Returns the number of messages in a device's mailbox that the device confirmed only with a
+    /// WebSocket Pong.
     pub fn retained(&self, name: &str) -> usize {
         let device = DeviceId::new(name).expect("tests use valid device ids");
         self.state.lock().mailboxes.get(&device).map_or(0, |mailbox| mailbox.retained.len())
     }
 
-    /// Returns the number of messages that wait for a device, without the retained ones.
+    /// Returns the number of messages that wait for a device, excluding those that the device
+    /// confirmed only with a WebSocket Pong.
     pub fn pending(&self, name: &str) -> usize {
         let device = DeviceId::new(name).expect("tests use valid device ids");
         self.state
@@ -580,7 +583,8 @@ impl State {
         }
     }
 
-    /// Returns a message's status. Only retained messages are reported as delivered.
+    /// Returns a message's delivery status. This fake reports a message as delivered only if the
+    /// recipient confirmed it with a WebSocket Pong and it is still in the mailbox.
     fn message_status(&self, message: &MessageRef) -> Option<MessageStatus> {
         let MessageRef { sender, recipient, message_id } = message;
         let id = (sender.clone(), recipient.clone(), message_id.clone());

@@ -13,9 +13,10 @@ use heliograph_cluster_api::entities::{
 #[derive(Clone, Debug)]
 pub struct TestEntity {
     entity: EntityId,
-    /// The simulated shard time, in milliseconds.
+    /// The simulated time on the shard's replicated clock, in milliseconds.
     pub now_ms: u64,
-    /// The simulated clock offsets. Zero by default.
+    /// The simulated differences between the shard's replicated clock and the wall clock. Zero by
+    /// default.
     pub offsets: ClockOffsets,
     /// The mask of enabled [`heliograph_cluster_api::Feature`]s. All are enabled by default.
     pub features: u64,

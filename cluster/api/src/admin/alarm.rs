@@ -18,25 +18,26 @@ use super::NodeNumber;
 pub enum AlarmKind {
     /// The node started from an older copy of its data directory.
     DiskRollback,
-    /// A replica's history or state differs from the leader's.
+    /// A replica's Raft log or stored data differs from the leader's.
     ReplicaDiverged,
     /// A disk sync has not returned for several seconds.
     DiskStalled,
     /// The node cannot reach a majority of the voters of a Raft group.
     QuorumLost,
-    /// A replica lacks blobs that it should store.
+    /// A replica lacks some of the blobs (files or large messages) that it should store.
     BlobsMissing,
-    /// No replica has a copy of a blob.
+    /// A blob (a file or a large message) is lost: no replica has a copy of it.
     BlobsLost,
-    /// The wall clock has jumped, and expiry has not followed it.
+    /// The wall clock has suddenly changed by a large amount. The shard does not use the new time
+    /// to expire data.
     ClockJump,
     /// The node has no certificate to present to clients.
     CertificateMissing,
-    /// A configured value is not in force.
+    /// A value in the node's configuration differs from the value that is in effect.
     ConfigDrift,
-    /// Mosaic has used its share of the disk.
+    /// The Mosaic frontend has used all of the disk space that it is allowed to use.
     MosaicStorageFull,
-    /// A kind that only a newer release knows.
+    /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
 }
@@ -61,12 +62,14 @@ impl AlarmKind {
         Self::NAMES.get(self as usize).unwrap_or(&"unknown")
     }
 
-    /// Returns `true` if a replica with this alarm cannot be relied on as a durable copy.
+    /// Returns `true` if this alarm means that the affected replica may not hold a complete,
+    /// durable copy of the data.
     pub fn impairs_replica(self) -> bool {
         matches!(self, Self::DiskRollback | Self::DiskStalled | Self::BlobsMissing)
     }
 
-    /// Returns whether the condition normally ends, or can wait, without an operator's action.
+    /// Returns `true` if this alarm needs no immediate action from an operator, because its
+    /// condition normally ends by itself or is not urgent.
     fn is_warning(self) -> bool {
         matches!(self, Self::DiskRollback | Self::BlobsMissing | Self::ConfigDrift)
     }
@@ -92,7 +95,8 @@ pub struct Alarm {
     pub detail: String,
 }
 
-/// Details by kind and group. The size is bounded by the number of kinds and groups.
+/// The description of each active alarm, keyed by alarm kind and Raft group. The map's size is
+/// bounded by the number of kinds and groups.
 type ActiveAlarms = BTreeMap<(AlarmKind, Option<u32>), String>;
 
 /// The active alarms of one node. Clones share the same set.
@@ -103,7 +107,8 @@ pub struct Alarms {
 }
 
 impl Alarms {
-    /// Creates an empty set that exports the number of active alarms of each kind as `gauge`.
+    /// Creates an empty set of alarms. The number of active alarms of each kind is exported as the
+    /// metric named `gauge`.
     pub fn with_gauge(gauge: &'static str) -> Self {
         Self { active: Arc::default(), gauge: Some(gauge) }
     }
@@ -143,7 +148,8 @@ impl Alarms {
         self.active.lock().keys().any(|(active, _)| *active == kind)
     }
 
-    /// Lists the active alarms as those of `node`, ordered by kind and group.
+    /// Lists the active alarms, ordered by kind and Raft group. Each result names `node` as the
+    /// node that raised it.
     pub fn list(&self, node: NodeNumber) -> Vec<Alarm> {
         let active = self.active.lock();
         let alarms = active.iter().map(|(&(kind, group), detail)| (kind, group, detail.clone()));

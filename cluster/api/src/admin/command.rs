@@ -22,16 +22,18 @@ pub enum AdminCommand {
         /// The node to replace.
         node: NodeNumber,
     },
-    /// Moves all leaderships off a node. The node keeps its replicas.
+    /// Transfers the leadership of every Raft group that a node leads to other nodes. The node
+    /// keeps its replicas.
     Drain {
         /// The node to drain.
         node: NodeNumber,
-        /// The event that ends the drain.
+        /// The event after which the drained node may lead Raft groups again.
         until: DrainUntil,
     },
-    /// Returns a drained node to full service. Also cancels a removal in progress.
+    /// Lets a drained node lead Raft groups again. Also cancels the node's removal, if one is in
+    /// progress.
     Undrain {
-        /// The node to return to service.
+        /// The drained node that may lead Raft groups again.
         node: NodeNumber,
     },
     /// Changes a runtime setting.
@@ -46,25 +48,27 @@ pub enum AdminCommand {
         /// The device's new quota.
         quota: Quota,
     },
-    /// Moves all replicas off a node. Repeating the command once the node has no replicas removes
-    /// it from the cluster.
+    /// Moves all replicas from a node to other nodes. When the node has no replicas left, run the
+    /// command again to remove the node from the cluster.
     Remove {
         /// The node to remove.
         node: NodeNumber,
     },
-    /// Permanently enables the features that all nodes support. Nodes cannot be downgraded
-    /// afterward.
+    /// Permanently enables the new formats and behaviors that all nodes support. Afterward, nodes
+    /// cannot be downgraded to the previous release.
     FinishUpgrade,
 }
 
-/// The event that ends the drain.
+/// The event after which a drained node may lead Raft groups again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainUntil {
-    /// The drain ends when the node restarts, or on [`AdminCommand::Undrain`].
+    /// The node stays drained until it restarts, or until an operator sends
+    /// [`AdminCommand::Undrain`].
     #[default]
     Restart,
-    /// The drain ends only on [`AdminCommand::Undrain`].
+    /// The node stays drained, even after a restart, until an operator sends
+    /// [`AdminCommand::Undrain`].
     Undrain,
 }
 
@@ -72,10 +76,11 @@ pub enum DrainUntil {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClockAction {
-    /// Moves shards that are behind the wall clock forward, and expires the data whose retention
-    /// ended in the skipped time.
+    /// Advances the date of each shard that is behind the wall clock. Data whose retention period
+    /// ended during the skipped time expires.
     Confirm,
-    /// Moves shards that are ahead of the wall clock back. Data keeps its remaining retention.
+    /// Sets back the date of each shard that is ahead of the wall clock. Stored data keeps its
+    /// remaining retention time.
     Reset,
 }
 
@@ -92,12 +97,12 @@ impl ClockAction {
 /// The result of an [`AdminCommand`] that the metadata group has committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminOutcome {
-    /// The change is complete, or was already in effect.
+    /// The change that the operator requested is complete, or was already in effect.
     Done,
     /// The change has started. The cluster status shows its progress.
     Started,
-    /// The change is complete, and the node must present this join token. The token is shown only
-    /// once.
+    /// The invite or replace command is complete. The node must present this token when it joins
+    /// the cluster. The token is shown only once.
     Token(JoinToken),
 }
 

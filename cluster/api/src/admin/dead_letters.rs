@@ -15,10 +15,11 @@ use super::NodeNumber;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum IssueKind {
-    /// An entity message that its handler rejects.
+    /// An internal message to an entity (a named set of rows) that the entity's handler rejects.
     #[serde(rename = "message-refused")]
     MessageRejected,
-    /// An entity message that cannot be processed because of a bug, which should be reported.
+    /// An internal message to an entity (a named set of rows) that cannot be processed because of a
+    /// bug. The operator should report the bug.
     MessageFaulty,
     /// A node that is low on disk space.
     DiskSpace,
@@ -47,8 +48,8 @@ impl fmt::Display for IssueKind {
 /// The problems that need an operator, as reported by the reachable nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingIssues {
-    /// Entity messages that were dead-lettered after repeated failures, ordered by shard and
-    /// number.
+    /// Internal messages between entities that failed repeatedly and were moved to the dead-letter
+    /// queue, ordered by shard and message number.
     #[serde(rename = "messages")]
     pub dead_letters: Vec<DeadLetter>,
     /// The number of additional dead letters that are not listed.
@@ -62,16 +63,18 @@ pub struct PendingIssues {
     pub unreachable_shards: Vec<u16>,
 }
 
-/// An entity message that was dead-lettered after repeated failures.
+/// An internal message between entities (named sets of rows) that failed repeatedly and was moved
+/// to the dead-letter queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {
     /// The id that operators use to retry or drop the message.
     pub id: DeadLetterId,
     /// The kind of the destination entity.
     pub kind: u16,
-    /// The category of the failure.
+    /// The category of the failure that moved the message to the dead-letter queue.
     pub reason: IssueKind,
-    /// The time at which the message was dead-lettered, in milliseconds since the Unix epoch.
+    /// The time at which the message was moved to the dead-letter queue, in milliseconds since the
+    /// Unix epoch.
     pub since_ms: u64,
     /// The number of delivery attempts.
     pub attempts: u32,
@@ -80,13 +83,13 @@ pub struct DeadLetter {
     pub error: String,
 }
 
-/// The id of a dead letter, written as `SHARD-NUMBER`.
+/// The id of a message in the dead-letter queue, written as `SHARD-NUMBER`, such as `3-17`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct DeadLetterId {
-    /// The shard that stores the message.
+    /// The shard whose dead-letter queue holds the message.
     pub shard: u16,
-    /// The message's number within its shard.
+    /// The number of the dead-lettered message, unique within its shard.
     pub number: u64,
 }
 
@@ -128,7 +131,7 @@ impl TryFrom<String> for DeadLetterId {
     }
 }
 
-/// An operator's decision about a dead letter.
+/// The action that an operator chooses for a message in the dead-letter queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterAction {

@@ -49,13 +49,14 @@ pub enum AdminError {
     /// The node was invited but has not joined yet.
     #[error("the node has not joined yet: start it with its join token, or `remove` it")]
     NotJoined,
-    /// The node is unreachable, so a drain cannot be tied to the restart of its current process.
+    /// The operator asked for a drain that ends when the node restarts. That is impossible because
+    /// the node is unreachable, so its current process is unknown.
     #[error(
         "node {0} is unreachable and will return to full service when it is back: to prevent \
          that, drain it until `undrain`"
     )]
     NodeUnreachable(NodeNumber),
-    /// The Raft group had no leader before the deadline.
+    /// The Raft group did not elect a leader before the request's deadline.
     #[error("group {0} has no leader: restore a majority of its nodes, then retry")]
     GroupWithoutLeader(u32),
     /// The leader could not write a backup snapshot to disk.
@@ -63,15 +64,17 @@ pub enum AdminError {
     SnapshotFailed {
         /// The node that failed to write the snapshot.
         node: NodeNumber,
-        /// The cause of the failure.
+        /// The reason why the backup snapshot could not be written.
         reason: std::sync::Arc<str>,
     },
-    /// The node could not replay or discard its quarantined copies.
+    /// The node could not recover messages from, or delete, the copies that it saved of replicas
+    /// whose data differed from the leader's.
     #[error("salvage failed on node {node}: {reason}")]
     SalvageFailed {
-        /// The node that holds the copies.
+        /// The node that holds the saved copies of diverged replicas.
         node: NodeNumber,
-        /// The cause of the failure and the recommended action.
+        /// The reason why the saved replica copies could not be processed, and the recommended
+        /// action.
         reason: std::sync::Arc<str>,
     },
     /// No consistent set of snapshots could be taken, because leaders changed or were busy writing.
@@ -83,12 +86,13 @@ pub enum AdminError {
     /// Newer snapshots replaced the backup snapshot, or its node is gone.
     #[error("node {node} no longer has the backup snapshot of group {group}: start a new backup")]
     SnapshotGone {
-        /// The Raft group of the snapshot.
+        /// The Raft group whose backup snapshot no longer exists.
         group: u32,
-        /// The node that stored the snapshot.
+        /// The node that stored the backup snapshot.
         node: NodeNumber,
     },
-    /// The dead letter does not exist. It may already have been retried or dropped.
+    /// The dead-letter queue has no message with this id. The message may already have been retried
+    /// or dropped.
     #[error(
         "dead letter {0} does not exist: list the dead letters with `heliograph cluster dead-letters list`"
     )]
@@ -99,7 +103,7 @@ pub enum AdminError {
          then retry"
     )]
     BlobUnavailable(u32),
-    /// A backup needs a blob of which every copy is lost.
+    /// A backup needs a blob (a file or a large message), but every copy of that blob is lost.
     #[error(
         "every copy of a blob of group {0} is lost. Restore its files, or run \
          `heliograph cluster accept-blob-loss --yes-lose-data`, then retry."
@@ -113,7 +117,7 @@ pub enum AdminError {
         "the cluster metadata changed during the request: check the cluster status, then retry"
     )]
     Conflict,
-    /// No majority of the nodes has the same wall clock time.
+    /// The nodes' wall clocks disagree: there is no majority of nodes that report the same time.
     #[error(
         "no majority of the nodes agrees on the time to within 1 minute. Synchronize their clocks, start any stopped nodes, and retry."
     )]

@@ -47,8 +47,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// retry.
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>>;
 
-    /// Sets the date of every shard that `action` applies to from the nodes' wall clocks. Returns
-    /// the number of shards that changed. Safe to repeat.
+    /// Corrects the date of shards after a jump of the wall clock, using the time of the nodes'
+    /// wall clocks. `action` selects whether shards that are behind or ahead are corrected.
+    ///
+    /// Returns the number of shards that changed. Safe to repeat.
     fn adjust_clock(
         &self,
         action: ClockAction,
@@ -76,9 +78,11 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// returns 0. Recipients are still notified that the content is lost.
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
 
-    /// Replays or discards the copies that `node` has saved of its diverged replicas.
+    /// Recovers the messages from, or deletes, the copies that `node` saved of replicas whose data
+    /// differed from the leader's.
     ///
-    /// The call is safe to repeat. A replay that times out resumes where it stopped.
+    /// The call is safe to repeat. If a recovery times out, the next call continues where it
+    /// stopped.
     fn salvage(
         &self,
         node: NodeNumber,
@@ -89,24 +93,25 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Starts a backup snapshot on the leader of every Raft group, beginning with the metadata
     /// group.
     ///
-    /// The snapshots form a consistent cut that contains everything accepted before the call.
-    /// Entity messages between shards pause meanwhile, usually for tens of milliseconds and at most
-    /// for seconds. Mailbox messages do not pause.
+    /// The snapshots are consistent with each other and contain everything that was accepted before
+    /// the call. To achieve that, internal messages between entities on different shards pause,
+    /// usually for tens of milliseconds and at most for seconds. Messages between devices do not
+    /// pause.
     fn start_backup(
         &self,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>>;
 
-    /// Waits until a pending snapshot is written. The duration depends on the speed of the leader's
-    /// disk.
+    /// Waits until the leader has finished writing a backup snapshot. The duration depends on the
+    /// speed of the leader's disk.
     fn wait_for_snapshot(
         &self,
         pending: PendingSnapshot,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>>;
 
-    /// Reads a chunk of a snapshot, starting at `offset`. The result is empty at the end. A
-    /// snapshot is kept as long as it is being read.
+    /// Reads a chunk of a backup snapshot, starting at `offset`. The result is empty at the end of
+    /// the snapshot. A snapshot is kept as long as it is being read.
     fn read_snapshot_chunk(
         &self,
         snapshot: BackupSnapshot,
@@ -114,8 +119,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
 
-    /// Reads a blob chunk in its stored, encrypted form. The key is in a row of the same Raft
-    /// group. The result is empty if no row references the blob any more.
+    /// Reads a chunk of a blob (a file or a large message) in its stored, encrypted form.
+    ///
+    /// The encryption key is in a row of the same Raft group. The result is empty if no row
+    /// references the blob any more.
     fn read_blob_chunk(
         &self,
         chunk: BlobChunkRef,

@@ -8,16 +8,16 @@ pub struct RebalanceProgress {
     /// The number of Raft groups whose replicas are being moved.
     #[serde(rename = "under_way")]
     pub in_progress: u32,
-    /// The number of moves completed since the cluster was last balanced or the metadata leader
-    /// changed.
+    /// The number of replica moves completed since the cluster was last balanced or the metadata
+    /// group's leader changed.
     pub done: u32,
-    /// The estimated number of moves that have not started yet.
+    /// The estimated number of replica moves that have not started yet.
     #[serde(rename = "to_do")]
     pub remaining: u32,
 }
 
 impl RebalanceProgress {
-    /// Returns `true` if no moves are running or planned.
+    /// Returns `true` if no replica moves are running or planned.
     pub fn is_idle(&self) -> bool {
         self.in_progress == 0 && self.remaining == 0
     }

@@ -1,30 +1,41 @@
-//! Recovery of messages from the copies that a node keeps of its diverged replicas.
+//! Recovery of messages from diverged replicas.
+//!
+//! If a replica's data differs from the leader's, its node saves a copy of the replica. An operator
+//! can recover the messages in that copy.
 
 use serde::{Deserialize, Serialize};
 
-/// An operation on all quarantined copies of one node.
+/// An operation on all copies that one node has saved of replicas whose data differed from the
+/// leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SalvageAction {
-    /// Stores the waiting messages that the cluster lacks, and keeps the copies.
+    /// Finds the undelivered messages in the saved replica copies, and stores those that the
+    /// cluster lacks. The copies are kept.
     Replay,
-    /// Deletes the copies and clears their alarms. Fails if a message has not been salvaged.
+    /// Deletes the saved replica copies and clears their alarms. Fails if a copy contains a message
+    /// that has not been recovered.
     Discard,
-    /// Deletes the copies and clears their alarms, even if messages are lost.
+    /// Deletes the saved replica copies and clears their alarms, even if they contain messages that
+    /// have not been recovered.
     ForceDiscard,
 }
 
-/// The result of a [`SalvageAction`]. Discarding only counts `copies`.
+/// The result of a [`SalvageAction`] on a node's saved replica copies. An action that deletes the
+/// copies sets only the field `copies`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageReport {
-    /// Copies that the node had.
+    /// The number of saved copies of diverged replicas that the node had.
     pub copies: u64,
-    /// Messages that were stored again.
+    /// The number of messages that were recovered from the saved replica copies and stored in their
+    /// mailboxes again.
     pub salvaged: u64,
-    /// Messages that the cluster already had, or had recently delivered.
+    /// The number of messages that needed no recovery, because the cluster still stored them or had
+    /// recently delivered them.
     pub already_present: u64,
-    /// Messages that have expired since they were accepted.
+    /// The number of messages that were not recovered because they have expired.
     pub expired: u64,
-    /// Messages that their mailbox rejected or whose content is unreadable. They stay in the copy.
+    /// The number of messages that could not be recovered, because their mailbox rejected them or
+    /// their content is unreadable. These messages stay in the saved replica copy.
     pub rejected: u64,
 }

@@ -16,7 +16,7 @@ pub struct ClusterStatus {
     pub cluster_id: String,
     /// A counter that increases with every change to the cluster metadata or the shard map.
     pub topology_version: u64,
-    /// The node that produced this status.
+    /// The node that produced this report of the cluster's status.
     #[serde(rename = "answered_by")]
     pub reported_by: NodeNumber,
     /// The overall health, determined by the worst node, group or alarm.
@@ -50,8 +50,8 @@ pub struct ClusterStatus {
 pub struct UpgradeStatus {
     /// Members that run an older release than other members.
     pub older: Vec<NodeNumber>,
-    /// Unreachable members, whose release is unknown. The upgrade can be finished when this list
-    /// and `older` are empty.
+    /// Cluster members that are unreachable, so their software version is unknown. The upgrade can
+    /// be finished when both this list and `older` are empty.
     #[serde(rename = "silent")]
     pub unreachable: Vec<NodeNumber>,
 }
@@ -62,7 +62,8 @@ pub struct UpgradeStatus {
 pub enum ClusterHealth {
     /// Every group has a leader and its configured number of voters, and all voters are healthy.
     Healthy,
-    /// Every group has a leader, but a replica or node is missing or an alarm is active.
+    /// Every Raft group has a leader, but there is a problem: a missing replica, a missing node or
+    /// an active alarm.
     Degraded,
     /// At least one group has no leader, so its mailboxes cannot accept messages.
     Unavailable,
@@ -91,8 +92,8 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The reachability of a node.
     pub liveness: Liveness,
-    /// Time since the reporting node last heard from this node, in milliseconds. `None` if the node
-    /// is live or has never been heard from.
+    /// Time since the reporting node last received anything from this node, in milliseconds. `None`
+    /// if this node is reachable, or if nothing was ever received from it.
     pub silent_ms: Option<u64>,
     /// The node's software version, or `None` if the node is unreachable.
     pub version: Option<String>,
@@ -163,7 +164,8 @@ pub enum NodeState {
     Draining,
     /// The node's replicas are moving to other nodes so that it can be removed.
     Leaving,
-    /// The node keeps its replicas but leads no groups until it restarts.
+    /// The node is prepared for a restart. It keeps its replicas, but leads no Raft groups until it
+    /// has restarted.
     Restarting,
 }
 
@@ -185,9 +187,11 @@ impl fmt::Display for NodeState {
 pub enum Liveness {
     /// The node responded to this status request.
     Live,
-    /// The node did not respond to this status request, but was heard from recently.
+    /// The node did not respond to this status request, but other traffic was received from it
+    /// recently.
     Suspected,
-    /// The reporting node has not heard from the node for some time, or ever.
+    /// The reporting node has received nothing from this node for some time, or has never received
+    /// anything from it.
     Gone,
 }
 
@@ -217,7 +221,7 @@ pub struct GroupStatus {
     pub term: u64,
     /// The desired placement of the replicas, with the preferred leader first.
     pub target: Vec<ReplicaStatus>,
-    /// The voters in the last reported committed membership.
+    /// The Raft group's voters, according to the latest committed membership that was reported.
     #[serde(rename = "held")]
     pub voters: Vec<ReplicaStatus>,
     /// The replication lag of the other voters, as seen by the leader. Empty if there is no leader.
@@ -229,15 +233,17 @@ pub struct GroupStatus {
     pub commit_index: Option<u64>,
     /// Voters that responded to the status request.
     pub live: Vec<NodeNumber>,
-    /// Voters whose replica is corrupt. They cannot vote until the replica is re-seeded.
+    /// Voters whose replica is corrupt. Such a voter cannot vote until its data has been copied
+    /// again from the leader.
     #[serde(default)]
     #[serde(rename = "damaged")]
     pub corrupt: Vec<NodeNumber>,
-    /// Voters that do not count toward a healthy majority.
+    /// Voters whose replica has a problem. They are not counted when checking whether a majority of
+    /// the Raft group is healthy.
     #[serde(default)]
     pub unhealthy: Vec<UnhealthyReplica>,
-    /// The number of voters that the group should have at least. 0 if the responding node runs a
-    /// release that does not report it.
+    /// The minimum number of voters that the Raft group should have. 0 if the responding node runs
+    /// an older release that does not report this number.
     #[serde(default)]
     pub configured_voters: usize,
 }
@@ -245,14 +251,15 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// Returns the nodes whose voting replica is healthy.
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
-        // Release 0.2 reports only `live` and `corrupt`, so `unhealthy` alone is not enough.
+        // A node with release 0.2 reports `live` and `corrupt` but leaves `unhealthy` empty, so
+        // check all three lists.
         self.live.iter().copied().filter(|node| {
             !self.corrupt.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
         })
     }
 }
 
-/// A voting replica that cannot be relied on as a durable copy.
+/// A voting replica with a problem, so that it may not hold a complete, durable copy of the data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnhealthyReplica {
     /// The node that holds the replica.
@@ -266,7 +273,8 @@ pub struct UnhealthyReplica {
 pub struct ReplicaStatus {
     /// The node that holds the replica.
     pub node: NodeNumber,
-    /// A counter that increases each time the replica is re-seeded.
+    /// A counter that increases each time the replica's data is discarded and copied again from the
+    /// leader.
     pub incarnation: u32,
 }
 
@@ -288,7 +296,8 @@ pub struct MoveStatus {
     pub adding: Vec<ReplicaStatus>,
     /// Replicas that are being removed.
     pub removing: Vec<ReplicaStatus>,
-    /// The largest lag of a new replica, in log entries. `None` until the replica responds.
+    /// The number of log entries by which the slowest new replica is behind the leader. `None`
+    /// until that replica responds.
     pub behind_entries: Option<u64>,
 }
 
@@ -304,8 +313,8 @@ pub struct DiskUsage {
     pub total_bytes: u64,
 }
 
-/// The reason that a node without a client certificate gives for not being ready. It is given only
-/// if there is no other reason.
+/// The readiness message of a node that has no TLS certificate to present to clients yet. A node
+/// reports this message only if nothing else prevents it from being ready.
 pub const NO_CLIENT_CERTIFICATE: &str =
     "waiting for a client certificate from the ACME certificate authority";
 

@@ -44,8 +44,8 @@ pub enum CommitOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntityError {
-    /// Too many requests are queued or too many idempotency keys are stored. Nothing was changed.
-    /// Retry later.
+    /// The node has too many queued requests, or the shard stores too many idempotency keys.
+    /// Nothing was changed. Retry later.
     #[error("the node is overloaded, try again later")]
     Overloaded,
     /// No quorum responded in time, so the change may or may not have been applied. Retry with the
@@ -58,8 +58,10 @@ pub enum EntityError {
     /// The transaction's writes, reads or response exceed a size limit.
     #[error("the transaction exceeds a size limit")]
     TooLarge,
-    /// A blob cannot be attached because the voters changed, the upload expired, or the blob is
-    /// already attached. Finish the upload again.
+    /// An uploaded blob (large data) cannot be attached to a row. Finish the upload again.
+    ///
+    /// The possible causes are that the shard's voters changed, that the upload expired, or that
+    /// the blob is already attached.
     #[error("the blob is not stored on a majority of replicas, finish the upload again")]
     NotUploaded,
     /// The transaction was aborted with a [`super::TxnError`].
@@ -80,8 +82,8 @@ impl EntityError {
 pub trait EntityBackend: Send + Sync + 'static {
     /// Reads rows of an entity.
     ///
-    /// With `lock_for`, the call may wait until earlier writers have proposed their change or timed
-    /// out.
+    /// Set `lock_for` if the read prepares a change. The call may then wait until earlier writers
+    /// of the entity have proposed their change or timed out.
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,

@@ -41,16 +41,17 @@ pub struct ChangeSet {
     pub index: IndexUpdate,
 }
 
-/// A bounded increment of a counter row. A missing row counts as 0.
+/// An addition to a row that stores a counter, with bounds for the result. A missing row counts as
+/// 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Increment {
-    /// The key of the counter row.
+    /// The key of the row that stores the counter.
     pub key: Bytes,
-    /// The amount to add.
+    /// The amount to add to the counter.
     pub delta: i64,
-    /// The minimum allowed result.
+    /// The lowest value that the counter may have after the addition.
     pub min: i64,
-    /// The maximum allowed result.
+    /// The highest value that the counter may have after the addition.
     pub max: i64,
 }
 
@@ -59,7 +60,8 @@ pub struct Increment {
 pub struct TimerUpdate {
     /// The timer's name within its entity. Setting a timer replaces any timer with the same name.
     pub name: Bytes,
-    /// The delay in milliseconds of shard time, and the message. `None` cancels the timer.
+    /// The timer's delay, in milliseconds on the shard's replicated clock, and the message to
+    /// deliver after that delay. `None` cancels the timer.
     pub schedule: Option<(u64, Bytes)>,
 }
 
@@ -90,7 +92,7 @@ pub struct MailboxMessage {
 }
 
 impl ChangeSet {
-    /// Returns `true` if the change set contains no operations.
+    /// Returns `true` if the transaction made no writes of any kind.
     pub fn is_empty(&self) -> bool {
         self.op_count() == 0
     }
@@ -101,7 +103,7 @@ impl ChangeSet {
         rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
     }
 
-    /// Returns `true` if the change set is within all size and operation limits.
+    /// Returns `true` if the transaction's writes are within all limits on their size and number.
     pub fn is_within_limits(&self) -> bool {
         let rows = self.rows.iter().map(|(key, value)| (key.len(), value.as_ref()));
         let increments = self.increments.iter().map(|increment| (increment.key.len(), None));

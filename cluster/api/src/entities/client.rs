@@ -134,15 +134,16 @@ impl Entities {
         }
     }
 
-    /// Runs an idempotent transaction, whose `body` can see from the rows whether its work is
-    /// already done.
+    /// Runs an idempotent transaction. `body` must be able to see from the entity's rows whether
+    /// its work is already done.
     ///
-    /// An example is storing a value under its hash. Unlike [`Entities::transact`], this stores no
-    /// idempotency key, and a run without writes costs no more than [`Entities::read`]. After a
-    /// lost response, `body` runs again on its own writes, and that result is returned.
+    /// An example is storing a value under its hash. Unlike [`Entities::transact`], this method
+    /// stores no idempotency key. If `body` writes nothing, the call costs no more than
+    /// [`Entities::read`]. If the leader's response is lost, `body` runs again and sees its own
+    /// earlier writes. The call then returns the result of that second run.
     ///
-    /// Do not use this for entities that can lose their last row, because they look the same as new
-    /// entities.
+    /// Do not use this method for an entity whose last row can be deleted, because an entity
+    /// without rows looks the same as a new entity.
     ///
     /// # Errors
     /// Returns [`ChangeError::Rejected`] if `body` fails, and [`ChangeError::Failed`] if the
@@ -286,15 +287,17 @@ impl Entities {
             let (result, proposal) =
                 match run(entity, cause, &read_set, self.backend.features(), &mut body) {
                     RunOutcome::NeedsRows(ranges) => {
-                        // The first read of `ensure` takes no lock, because it often finds nothing
-                        // to write.
+                        // The first read of an `ensure` call does not take the entity's write lock,
+                        // because such a call often has nothing to write.
                         let lock_for = (!is_ensured || fetches > 0).then_some(cause);
                         self.fetch(entity, ranges, lock_for, deadline, &mut read_set).await?;
                         fetches += 1;
                         continue;
                     }
                     RunOutcome::Aborted(error) => return Err(error.into()),
-                    // The body failed without reading any rows, so there is no version to validate.
+                    // The transaction failed without reading any rows. Its error cannot be caused
+                    // by outdated data, so return it without asking the leader to check the
+                    // entity's version.
                     RunOutcome::Rejected(rejection, None) => {
                         return Err(ChangeError::Rejected(rejection));
                     }
@@ -306,7 +309,8 @@ impl Entities {
                         if fetches <= 1 {
                             return Ok(Outcome::Applied(value));
                         }
-                        // Propose the empty change to release the entity's write lock.
+                        // The transaction wrote nothing, but it holds the entity's write lock.
+                        // Propose an empty change to release that lock.
                         (Ok(value), EntityProposal { cause, change, response: None })
                     }
                     RunOutcome::Completed(value, change) => {

@@ -26,7 +26,7 @@ pub struct EntityMessage {
     pub from: EntityId,
     /// The encoded message.
     pub body: Bytes,
-    /// The first error from decoding the body, if any.
+    /// The first error that occurred while decoding the message body, if any.
     decode_error: OnceLock<TxnError>,
 }
 

@@ -72,8 +72,8 @@ pub enum ChangeCause {
     Request(IdempotencyKey),
     /// The inbox message with this number. The change removes it from the inbox.
     Message(u64),
-    /// A call to [`super::Entities::ensure`]. The key is not stored, because the version check
-    /// prevents a duplicate from being applied.
+    /// A call to [`super::Entities::ensure`]. Its idempotency key is not stored. A repeated change
+    /// is rejected anyway, because the first change has increased the entity's version.
     #[serde(rename = "Ensured")]
     Ensure(IdempotencyKey),
 }

@@ -55,7 +55,8 @@ pub fn entries(
     Ok(found.into_iter().map(|(key, entry)| (key.slice(1..), entry)).collect())
 }
 
-/// Returns the sequence number of the next feed entry.
+/// Returns the sequence number that the next entry in the index's feed (its ordered event log) will
+/// get.
 ///
 /// # Errors
 /// Returns a [`TxnError`] if the row is not fetched yet or cannot be decoded.
@@ -63,8 +64,11 @@ pub fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(txn.get::<i64>(NEXT_SEQ_KEY)?.unwrap_or_default().cast_unsigned())
 }
 
-/// Returns up to `limit` feed entries, starting at sequence number `from`. Returns `None` if that
-/// entry is no longer among the last [`MAX_FEED_ENTRIES`].
+/// Returns up to `limit` entries of the index's feed (its ordered event log), starting at sequence
+/// number `from`.
+///
+/// The feed keeps only the last [`MAX_FEED_ENTRIES`] entries. Returns `None` if entry `from` has
+/// already been deleted.
 ///
 /// # Errors
 /// Returns a [`TxnError`] if the rows are not fetched yet or cannot be decoded.

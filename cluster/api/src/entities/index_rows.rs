@@ -8,21 +8,24 @@ use serde::{Deserialize, Serialize};
 use super::{Row, encode};
 use crate::model::EntityKey;
 
-/// The key of the row that stores the next feed sequence number.
+/// The key of the row that stores the next sequence number of an index's feed (its ordered event
+/// log).
 pub const NEXT_SEQ_KEY: &[u8] = b"";
 
-/// The number of feed entries that an index retains. This is about 15 MB, or one minute of traffic
-/// on the busiest shard.
+/// The number of entries that an index keeps in its feed (its ordered event log). This is about 15
+/// MB, or one minute of traffic on the busiest shard.
 pub const MAX_FEED_ENTRIES: u64 = 100_000;
 
-/// A transaction's changes to the index of its entity kind.
+/// A transaction's changes to a secondary index. All entities of one kind on a shard share that
+/// index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexUpdate {
     /// Index keys to add (`true`) or remove (`false`). The last update of a key wins.
     pub keys: Vec<(Bytes, bool)>,
-    /// The first payload to append to the index's feed.
+    /// The first payload that the transaction appends to the index's feed (its ordered event log).
     pub feed_payload: Option<Bytes>,
-    /// Further payloads to append to the feed. Requires
+    /// The payloads that the transaction appends to the index's feed (its ordered event log) after
+    /// the first payload. Requires
     /// [`Feature::MultipleFeedEntries`](crate::Feature::MultipleFeedEntries).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extra_feed_payloads: Vec<Bytes>,
@@ -31,8 +34,9 @@ pub struct IndexUpdate {
 /// The value that an index stores under a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexEntry {
-    /// The sequence number of the first feed entry that was published with or after this index
-    /// entry.
+    /// The next sequence number of the index's feed (its ordered event log) at the time this index
+    /// entry was written. Feed entries from this number on were published in the same transaction
+    /// or later.
     pub seq: u64,
     /// The key of the indexed entity.
     pub entity: EntityKey,
@@ -40,31 +44,34 @@ pub struct IndexEntry {
 
 impl Row for IndexEntry {}
 
-/// An entry that an entity published to an index's feed.
+/// An entry that an entity appended to the feed (the ordered event log) of a secondary index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedEntry {
-    /// The entry's sequence number in its feed. Numbers start at 0 and have no gaps.
+    /// The entry's position in the index's feed (its ordered event log). Numbers start at 0 and
+    /// have no gaps.
     pub seq: u64,
     /// The key of the entity that published the entry.
     pub entity: EntityKey,
-    /// The published data.
+    /// The data that the entity published in this entry.
     pub payload: Bytes,
 }
 
 impl Row for FeedEntry {}
 
 impl IndexUpdate {
-    /// Returns `true` if the update changes nothing.
+    /// Returns `true` if this update changes nothing in the secondary index.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.feed_payloads().next().is_none()
     }
 
-    /// Returns all feed payloads in the order of publication.
+    /// Returns all payloads that this update appends to the index's feed (its ordered event log),
+    /// in order.
     pub fn feed_payloads(&self) -> impl Iterator<Item = &Bytes> {
         self.feed_payload.iter().chain(&self.extra_feed_payloads)
     }
 
-    /// Returns the index rows to write and delete, given the next feed sequence number `seq`.
+    /// Returns the index rows that this update writes and deletes. `seq` is the next sequence
+    /// number of the index's feed (its ordered event log).
     ///
     /// Every replica runs this function, so its output is part of the stored format and must not
     /// change.

@@ -63,16 +63,19 @@ impl RowRange {
 /// A shard leader's response to a read of an entity's rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntityView {
-    /// The entity's version: the shard's change number at its last change, or 0 if it has no rows.
+    /// The entity's version, or 0 if the entity has no rows. The shard numbers all changes, and the
+    /// version is the number of the last change to this entity.
     pub version: u64,
-    /// Shard time, in milliseconds since the Unix epoch.
+    /// The time on the shard's replicated clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The ranges that this response covers completely. They include at least the start of the
-    /// first requested range.
+    /// The key ranges for which this response contains every row. They include at least the start
+    /// of the first range that was requested.
     pub ranges: Vec<RowRange>,
-    /// The rows in the covered ranges.
+    /// The keys and values of all rows in `ranges`.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// Converts `now_ms` to dates. Zero, and omitted, until [`crate::Feature::ClockJumps`] is on.
+    /// The offsets that convert `now_ms`, which is a time on the shard's replicated clock, to a
+    /// calendar date. Until [`crate::Feature::ClockJumps`] is enabled, the offsets are zero and are
+    /// not serialized.
     #[serde(default, skip_serializing_if = "ClockOffsets::is_zero")]
     pub offsets: ClockOffsets,
 }
@@ -81,14 +84,17 @@ pub struct EntityView {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadSet {
     version: u64,
-    /// Shard time of the last fetch, or `None` before the first fetch.
+    /// The time on the shard's replicated clock when rows were last fetched. `None` before the
+    /// first fetch.
     pub(super) now_ms: Option<u64>,
     pub(super) offsets: ClockOffsets,
-    /// Whether the entity is too large to fetch completely.
+    /// Whether the entity has too many rows to fetch all of them.
     pub(super) is_large: bool,
-    /// Whether rows from different versions of the entity may be combined.
+    /// Whether rows that were fetched before a change to the entity may be combined with rows that
+    /// were fetched after it.
     allows_mixed_versions: bool,
-    /// The fetched ranges, sorted and neither overlapping nor adjacent.
+    /// The key ranges whose rows have been fetched. The ranges are sorted, and ranges that overlap
+    /// or touch are merged.
     ranges: Vec<RowRange>,
     rows: BTreeMap<Bytes, Bytes>,
 }
@@ -98,7 +104,7 @@ impl ReadSet {
         Self { is_large, ..Self::default() }
     }
 
-    /// Creates a read set for a read-only transaction.
+    /// Creates an empty set of fetched rows for a read-only transaction.
     pub(super) fn read_only(is_large: bool) -> Self {
         Self { allows_mixed_versions: is_large, ..Self::new(is_large) }
     }
@@ -107,8 +113,8 @@ impl ReadSet {
         self.version
     }
 
-    /// Adds fetched rows. Discards the rows of a different version, unless mixed versions are
-    /// allowed.
+    /// Adds newly fetched rows. If the entity has changed since the last fetch, first discards the
+    /// earlier rows, unless `allows_mixed_versions` is set.
     pub(super) fn merge(&mut self, view: EntityView) {
         if self.version != view.version && !self.allows_mixed_versions {
             *self = Self::new(self.is_large);
@@ -133,14 +139,15 @@ impl ReadSet {
         self.rows.iter().map(|(key, value)| key.len() + value.len()).sum()
     }
 
-    /// Returns the end of the fetched range that contains `key`, or `None` if `key` has not been
-    /// fetched.
+    /// Returns the end of the already fetched key range that contains `key`, or `None` if no
+    /// fetched range contains `key`.
     pub(super) fn covered_until(&self, key: &[u8]) -> Option<&Bytes> {
         let range = self.ranges.iter().find(|range| &range.from[..] <= key && key < &range.to[..]);
         range.map(|range| &range.to)
     }
 
-    /// Returns the part of `range` that still has to be fetched.
+    /// Returns the part of `range` whose rows have not been fetched from the leader yet, or `None`
+    /// if no more rows are needed.
     pub(super) fn missing_range(&self, range: RowRange) -> Option<RowRange> {
         let from = self.covered_until(&range.from).unwrap_or(&range.from);
         if *from >= range.to {

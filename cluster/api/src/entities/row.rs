@@ -24,15 +24,16 @@ pub trait Row: Serialize + DeserializeOwned {
 pub struct Since {
     /// The number of fields or variants before the addition.
     pub previous_count: usize,
-    /// The bit of the [`crate::Feature`] that was introduced with the addition and allows writing
-    /// it.
+    /// The bit of the [`crate::Feature`] that must be enabled before the added fields or variants
+    /// may be written.
     pub feature: u64,
 }
 
 /// A counter, as stored by [`super::Transaction::increment`].
 impl Row for i64 {}
 
-/// A row that contains only a blob reference.
+/// Allows a row whose only content is a reference to a blob (large data that is stored outside the
+/// row).
 impl Row for crate::model::Blob {}
 
 /// Encodes a value in this release's format.
@@ -51,7 +52,8 @@ pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnE
     else {
         return Ok(with_version_prefix(version, &body));
     };
-    // The new fields can be omitted without loss if they have their default values.
+    // Some nodes cannot read the newer fields yet. Omit those fields, but only if they have their
+    // default values, so that no data is lost.
     let truncated = schema.truncate_fields(&body, *previous_count).filter(|truncated| {
         let decoded = rmp_serde::from_slice::<T>(truncated);
         decoded.is_ok_and(|decoded| to_msgpack(&decoded) == body)

@@ -21,7 +21,8 @@ impl SchemaVersion {
     /// Returns the schema of `T` by inspecting its `Deserialize` implementation.
     pub(super) fn of<T: DeserializeOwned>() -> Self {
         let mut schema = Self::Opaque;
-        // The probe supplies no data, so deserialization always fails.
+        // `SchemaProbe` only records the type's fields or variants and supplies no data.
+        // Deserialization therefore always fails, and the error is ignored.
         let _ = T::deserialize(SchemaProbe(&mut schema));
         schema
     }

@@ -6,31 +6,41 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The margin by which a deadline may be too far away before [`time_until`] ignores it. One hour
-/// is far more than the clocks of healthy nodes and shards differ.
+/// [`time_until`] ignores a deadline that is further in the future than its maximum duration plus
+/// this margin. The clocks of healthy nodes and shards differ by far less than one hour.
 const TOLERANCE_MS: u64 = 60 * 60 * 1000;
 
-/// The differences between a shard's time, its confirmed date and the wall clock.
+/// The differences between the three clocks of a shard.
+///
+/// - *Shard time* is the shard's replicated clock. It never follows a large jump of the wall clock.
+/// - The *confirmed date* follows such a jump once the jump is confirmed.
+/// - The *wall clock* shows every jump immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffsets {
-    /// The confirmed date minus shard time, in milliseconds.
+    /// The milliseconds to add to the shard's replicated clock to get the confirmed date, which
+    /// includes only those jumps of the wall clock that were confirmed.
     pub confirmed_ms: i64,
-    /// The wall clock minus the confirmed date, in milliseconds. Zero unless a jump is unconfirmed.
+    /// The size of a jump of the wall clock that has not been confirmed yet, in milliseconds. Zero
+    /// if there is no such jump. Adding this value to the shard's confirmed date gives the wall
+    /// clock time.
     pub jump_ms: i64,
 }
 
 impl ClockOffsets {
-    /// Returns whether shard time, the confirmed date and the wall clock are all the same.
+    /// Returns `true` if both offsets are zero, so that the shard's replicated clock shows the same
+    /// time as the wall clock.
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// Returns the milliseconds until a stored deadline that was set at most `longest` ahead.
+/// Returns the milliseconds until a stored deadline. When the deadline was stored, it was at most
+/// `max_duration` in the future.
 ///
-/// Returns 0 if the deadline has passed, and also if it is implausibly far away. Such a deadline
-/// was stored before an operator reset a date that was in the future. Without this rule, a lease or
-/// a rate limit would stay in force until the wrong date arrives.
+/// Returns 0 if the deadline has passed. Also returns 0 if the deadline is much further away than
+/// `max_duration`. Such a deadline was stored while the shard's date was wrongly in the future,
+/// before an operator corrected the date. Without this rule, a lease or a rate limit would stay in
+/// effect until that future date.
 pub fn time_until(deadline_ms: u64, now_ms: u64, max_duration: Duration) -> u64 {
     let remaining_ms = deadline_ms.saturating_sub(now_ms);
     let is_plausible =

@@ -117,8 +117,9 @@ impl Transaction<'_> {
         self.index.keys.push((key.into(), false));
     }
 
-    /// Appends a payload of at most 254 bytes to the index's feed. Publishing more than once per
-    /// transaction requires [`Feature::MultipleFeedEntries`].
+    /// Appends a payload of at most 254 bytes to the feed (the ordered event log) of the entity's
+    /// secondary index. Calling this more than once per transaction requires
+    /// [`Feature::MultipleFeedEntries`].
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
         if self.index.feed_payload.is_none() {
             self.index.feed_payload = Some(payload.into());
@@ -168,11 +169,12 @@ impl Transaction<'_> {
         });
     }
 
-    /// Returns the shard's confirmed date, in milliseconds since the Unix epoch.
+    /// Returns the shard's *confirmed date*, in milliseconds since the Unix epoch. This is the wall
+    /// clock time, except that a large jump of the wall clock is ignored until it is confirmed.
     ///
-    /// Use this date to decide whether something has expired: it does not follow a jump of the wall
-    /// clock until the jump is confirmed. It goes back only when an operator resets a date that is
-    /// in the future. [`time_until`](super::time_until) protects short deadlines from that.
+    /// Use this date to decide whether something has expired. The date goes back only when an
+    /// operator corrects a date that is in the future. Use [`time_until`](super::time_until) so
+    /// that such a correction does not extend short deadlines.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
@@ -202,10 +204,10 @@ impl Transaction<'_> {
         Ok(self.now()?.max(self.wall_clock()?))
     }
 
-    /// Returns shard time in milliseconds, which is the clock of timers.
+    /// Returns the time on the shard's replicated clock, in milliseconds. Timers use this clock.
     ///
-    /// Shard time never goes back and never follows a large jump. It is not a date: do not show it
-    /// to clients or compare it with the time of another shard.
+    /// The clock never goes back and never follows a large jump of the wall clock. Its value is not
+    /// a calendar date: do not show it to clients or compare it with the time of another shard.
     ///
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
@@ -220,8 +222,8 @@ impl Transaction<'_> {
         self.cause.derive_id(self.entity, self.generated_ids)
     }
 
-    /// Sends a message to an entity, whose handler processes it exactly once. Messages from one
-    /// entity to another arrive in order.
+    /// Sends a message to the entity `to`. That entity's handler processes the message exactly
+    /// once. Messages from one entity to another arrive in order.
     pub fn send_to_entity<T: Row>(&mut self, to: &EntityId, message: &T) {
         let message = self.encode(message);
         self.outbox.push(OutboxMessage::Entity(to.clone(), message));
@@ -303,7 +305,8 @@ impl Transaction<'_> {
         }
         self.has_read = true;
         if rows.len() < limit && covered_until < to {
-            // For a small entity, fetch the rest of the range too, because it is usually read next.
+            // If the entity has few rows, fetch all remaining rows of the key range and not just
+            // `limit` rows, because the transaction usually reads them next.
             let fetch_limit = if self.read_set.is_large { limit - rows.len() } else { usize::MAX };
             return Err(self.request_fetch(vec![RowRange::new(
                 covered_until.to_vec(),
@@ -330,7 +333,8 @@ impl Transaction<'_> {
     }
 
     fn request_fetch(&mut self, missing: Vec<RowRange>) -> TxnError {
-        // The first fetch requests all rows, because most entities are small.
+        // A transaction's first fetch requests all rows of the entity, because most entities are
+        // small.
         let fetch_all = self.read_set.now_ms.is_none() && !self.read_set.is_large;
         if self.error.is_none() {
             self.missing = if fetch_all { vec![RowRange::all()] } else { missing };
@@ -338,8 +342,8 @@ impl Transaction<'_> {
         self.abort(TxnError::NotFetched)
     }
 
-    /// Aborts the transaction and returns its first error, which stays in effect even if the body
-    /// ignores it.
+    /// Aborts the transaction and returns its first error. The transaction stays aborted even if
+    /// the application code ignores that error.
     fn abort(&mut self, error: TxnError) -> TxnError {
         *self.error.get_or_insert(error)
     }
@@ -361,20 +365,22 @@ impl Transaction<'_> {
     }
 }
 
-/// The result of one run of a transaction body.
+/// The result of calling a transaction's closure once. A transaction may call its closure several
+/// times.
 pub(super) enum RunOutcome<T, E> {
-    /// These rows must be fetched before the body is rerun.
+    /// These rows must be fetched from the leader before the transaction's closure is called again.
     NeedsRows(Vec<RowRange>),
-    /// The run was aborted, for example because a row could not be decoded.
+    /// The transaction was aborted, for example because a row could not be decoded.
     Aborted(TxnError),
-    /// The body succeeded and produced this change set.
+    /// The transaction's closure succeeded. Contains its return value and its writes.
     Completed(T, ChangeSet),
-    /// The body returned an error. Includes the entity version that it read, if any.
+    /// The transaction's closure returned an error. Also contains the version of the entity that
+    /// the closure read, if it read any rows.
     Rejected(E, Option<u64>),
 }
 
-/// Runs `body` on the fetched rows, with the given features enabled. Debug builds run it twice to
-/// detect nondeterminism.
+/// Calls the transaction's closure `body` on the rows fetched so far. `features` is the mask of
+/// enabled cluster features. Debug builds call `body` twice to check that it is deterministic.
 pub(super) fn run<T, E>(
     entity: &EntityId,
     cause: ChangeCause,
@@ -382,7 +388,8 @@ pub(super) fn run<T, E>(
     features: u64,
     body: &mut impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
 ) -> RunOutcome<T, E> {
-    // Keep the generic part small so that `run_checked` is compiled only once.
+    // Pass `body` to `run_checked` as a trait object. `run_checked` is then compiled only once, and
+    // not once for each closure type.
     let mut result = None;
     let mut capture_result = |txn: &mut Transaction<'_>| {
         result.get_or_insert(body(txn));
@@ -423,7 +430,8 @@ pub fn run_locally<T, E>(
     }
 }
 
-/// Runs `body` and returns its abort error, the ranges to fetch, and its change set.
+/// Calls the transaction's closure `body`. Returns the error that aborted the transaction (if any),
+/// the row ranges that must still be fetched, and the transaction's writes.
 fn run_checked(
     entity: &EntityId,
     cause: ChangeCause,

@@ -1,11 +1,12 @@
-//! The error that aborts a run of a transaction body.
+//! The error that aborts a transaction on an entity.
 
-/// An error that aborts a run of a transaction body. Bodies propagate it with `?`, so their error
-/// types need a variant for it.
+/// An error that aborts one call of a transaction's closure. The closure propagates this error with
+/// `?`, so the closure's own error type needs a variant for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TxnError {
-    /// Rows must be fetched before the body is rerun. This error never reaches the transaction's
+    /// The transaction's closure read rows that have not been fetched yet. The rows are then
+    /// fetched and the closure is called again, so this error never reaches the transaction's
     /// caller.
     #[error("the rows have not been fetched yet")]
     NotFetched,

@@ -1,4 +1,5 @@
-//! References to blobs, which store data that is too large for a row.
+//! References to blobs. A blob stores data that is too large for the Raft log, such as a file or a
+//! large message.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -11,8 +12,8 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 /// access.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// The blob's id within its shard: the upload deadline in shard time (big-endian `u64`),
-    /// followed by 8 random bytes.
+    /// The blob's id, unique within its shard. The first 8 bytes are the upload's deadline on the
+    /// shard's replicated clock (big-endian `u64`). The other 8 bytes are random.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
     /// The key with which the blob is encrypted.
@@ -26,7 +27,8 @@ impl Blob {
     /// The time within which a frontend must finish an upload. A day is enough for the slowest link.
     pub const UPLOAD_LEASE: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Returns the shard time at which a frontend began to upload the blob, in milliseconds.
+    /// Returns the time at which the upload of this blob began, in milliseconds on the shard's
+    /// replicated clock.
     pub fn upload_started_ms(&self) -> u64 {
         let deadline = self.id.first_chunk().expect("a blob id has 16 bytes");
         u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)
@@ -52,10 +54,10 @@ impl Blob {
     }
 }
 
-/// A fully uploaded blob that is not attached to a row yet.
+/// A blob (large data) that is fully uploaded, but that no row references yet.
 ///
-/// It can be attached only once, before the upload expires, and while its replicas are still a
-/// majority of the voters.
+/// The blob can be attached to a row only once, and only before the upload expires. In addition,
+/// the replicas that store the blob must still be a majority of the shard's voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedBlob {
     /// The reference to the uploaded blob.

@@ -134,8 +134,9 @@ impl MessageId {
 /// Suffixes that keep message ids unique within a mailbox.
 ///
 /// Recipients identify and acknowledge messages only by id. If two senders use the same id within
-/// the deduplication window, the later message gets a suffix derived from its sender. A suffix
-/// cannot be forged, because an id that already appears to have one gets a second one.
+/// the deduplication window, the later message gets a suffix derived from its sender. A sender
+/// cannot forge a suffix: if the id that it chose already looks as if it had a suffix, a second
+/// suffix is appended.
 impl MessageId {
     /// Returns the id with a suffix for `sender`: `~` and the first 8 bytes of the BLAKE3 hash of
     /// the sender's id, in hex.

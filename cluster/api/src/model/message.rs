@@ -15,8 +15,8 @@ pub const MAX_CONTENT_BYTES: usize = CHUNK_BYTES;
 /// the default limit of clients such as `URLSessionWebSocketTask` and Python's `websockets`.
 pub const DEFAULT_MAX_CONTENT_BYTES: usize = 720 * 1024;
 
-/// Maximum size of content that is stored inline, in bytes. With its header, the message must fit
-/// in a 64 KiB row. Larger content is stored as a blob.
+/// Maximum size of content that is stored directly in the message's row, in bytes. With its header,
+/// the message must fit in a 64 KiB row. Larger content is stored separately, as a blob.
 pub const MAX_INLINE_CONTENT_BYTES: usize = 60 * 1024;
 
 /// A message as stored in a mailbox. The sender's device encrypts the content.
@@ -31,9 +31,11 @@ pub struct Message {
     /// The id that the sender chose, with a suffix if another sender already used it in this
     /// mailbox.
     pub message_id: MessageId,
-    /// The time of acceptance in shard time, in milliseconds since the Unix epoch.
+    /// The time at which the shard accepted the message, in milliseconds since the Unix epoch.
+    /// Measured on the shard's replicated clock.
     pub accepted_ms: u64,
-    /// The expiry time in shard time, in milliseconds since the Unix epoch.
+    /// The time at which the message expires, in milliseconds since the Unix epoch. Measured on the
+    /// shard's replicated clock.
     pub expires_ms: u64,
     /// The encrypted content.
     pub content: Bytes,
@@ -55,7 +57,8 @@ impl Message {
         self.blob.is_some()
     }
 
-    /// Returns the size of the content in bytes, whether it is stored inline or in a blob.
+    /// Returns the size of the message's content in bytes, including content that is stored
+    /// separately because it is large.
     pub fn content_bytes(&self) -> usize {
         let blob_bytes = self.blob.as_ref().map_or(0, |blob| blob.bytes);
         self.content.len() + usize::try_from(blob_bytes).unwrap_or(usize::MAX)

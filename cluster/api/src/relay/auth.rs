@@ -13,11 +13,11 @@ use crate::{
 
 /// Registers devices, and issues, verifies and revokes their credentials.
 pub trait Auth: Send + Sync + 'static {
-    /// Registers a device, or issues a new API key to an existing one.
+    /// Registers a device, or issues a new API key to an existing device.
     ///
-    /// A request without proof succeeds only until one of the device's API keys has been used. If
-    /// no key is used within a week, the id becomes available again. The first signed registration
-    /// revokes the keys issued before it.
+    /// A request that has neither a signature nor an API key succeeds only until the device uses
+    /// one of its API keys for the first time. If no key is used within a week, the device id
+    /// becomes available again. The first signed registration revokes the keys issued before it.
     fn register(
         &self,
         request: Registration,
@@ -124,8 +124,9 @@ pub trait Auth: Send + Sync + 'static {
 
 /// A client's API key. Never logged.
 ///
-/// The format is `hg1_` followed by 56 characters of unpadded base64url. They encode the slot
-/// (big-endian `u16`), the key id (big-endian `u64`) and a 32-byte secret.
+/// The format is `hg1_` followed by 56 characters of unpadded base64url. These characters encode
+/// the device's hash slot (big-endian `u16`), the key id (big-endian `u64`) and a 32-byte secret.
+/// The hash slot determines which shard stores the key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiKey(String);
 
@@ -223,13 +224,15 @@ pub struct Registration {
 /// The proof that a registration request comes from the device itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegistrationProof {
-    /// No proof. Knowing the public key proves nothing.
+    /// The request has neither a signature nor an API key. It contains the public key, but anyone
+    /// may know that.
     None,
     /// An API key of the device.
     ApiKey,
     /// A signature made with the device's private key.
     Signature,
-    /// Both a signature and an API key, which proves that the signer is the device's existing user.
+    /// The request has both a signature and an API key. The API key proves that the signer already
+    /// uses this device id.
     Both,
 }
 

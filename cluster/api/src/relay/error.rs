@@ -10,7 +10,8 @@ pub enum RelayError {
     /// An operator has banned the device.
     #[error("the device is banned")]
     Banned,
-    /// The device id belongs to another public key, or the existing device must sign the request.
+    /// The device id cannot be registered. Either it belongs to another public key, or the device
+    /// is already registered and the request lacks its signature.
     #[error("the device id is taken")]
     DeviceTaken,
     /// The recovery code does not belong to the device or is no longer valid.
@@ -25,7 +26,7 @@ pub enum RelayError {
     /// The message id was already used with different content.
     #[error("this message id was already used with different content")]
     MessageConflict,
-    /// The content exceeds [`crate::model::MAX_CONTENT_BYTES`].
+    /// The message's content is larger than [`crate::model::MAX_CONTENT_BYTES`].
     #[error("the content is too large")]
     TooLarge,
     /// Disk space is too low for large content or for new devices. Small messages from established

@@ -91,7 +91,8 @@ pub struct Receipt {
 pub struct Accepted {
     /// The message's sequence number within its mailbox and priority.
     pub seq: u64,
-    /// The time of acceptance in shard time, in milliseconds since the Unix epoch.
+    /// The time at which the shard accepted the message, in milliseconds since the Unix epoch.
+    /// Measured on the shard's replicated clock.
     pub accepted_ms: u64,
     /// Whether an earlier request had already stored the message.
     pub duplicate: bool,
@@ -111,7 +112,7 @@ pub struct FetchOptions {
 /// Identifies a message to acknowledge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AckItem {
-    /// Selects the message by the id under which it was offered to this device.
+    /// Selects the message by the message id that this device received with it.
     Id(MessageId),
     /// Selects the message by its priority and sequence number.
     Seq(Priority, u64),
@@ -128,14 +129,15 @@ pub struct EphemeralFrame {
     pub payload: Bytes,
 }
 
-/// The result of forwarding an ephemeral frame.
+/// The result of forwarding an ephemeral frame: live data, such as call audio, that is never
+/// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EphemeralOutcome {
-    /// The frame was sent to at least one node to which the recipient is connected.
+    /// The live data frame was sent to at least one node to which the recipient is connected.
     Forwarded,
     /// The recipient has no open connection.
     Unavailable,
-    /// The frame was not forwarded. The reason is hidden because the recipient has not approved the
-    /// sender.
+    /// The live data frame was not forwarded. The sender may not learn the reason, because the
+    /// recipient has not approved the sender as a contact.
     Undisclosed,
 }

@@ -89,7 +89,8 @@ pub trait Messaging: Send + Sync + 'static {
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session>;
 
-    /// Forwards an ephemeral frame to the recipient's open connections, if any.
+    /// Forwards a frame of live data, such as call audio, to the recipient's open connections. The
+    /// frame is never stored.
     fn send_ephemeral(
         &self,
         frame: EphemeralFrame,

@@ -12,25 +12,30 @@ use crate::model::{Message, Priority};
 
 /// A connection's subscription to a mailbox. Dropping it unsubscribes.
 pub trait Session: Send + Sync + 'static {
-    /// Reports that the connection has written these messages to its socket, which frees space in
-    /// its delivery window.
+    /// Reports that the connection has written these messages to its socket. They then no longer
+    /// count against the connection's limit on unwritten messages, so more messages can be pushed.
     fn mark_delivered(&self, items: &[(Priority, u64)]);
 
     /// Acknowledges messages and returns the number of acknowledgements that were accepted.
     ///
-    /// Messages that were not offered to this connection are ignored. The call returns immediately,
-    /// and the session retries until the acknowledgement is committed.
+    /// Messages that were never passed to this connection are ignored. The call returns
+    /// immediately, and the session retries until the acknowledgement is committed.
     fn acknowledge(&self, items: &[AckItem]) -> u32;
 
-    /// Reports that the device's WebSocket library has these messages, although the application
-    /// may have missed them.
+    /// Reports that the device's WebSocket library has received these messages, although the
+    /// application may have missed them.
     ///
-    /// The messages become *retained*. They are not pushed again and no longer count against their
-    /// senders' quotas, but [`crate::Messaging::receive`] returns them until they are acknowledged,
-    /// until the `pong-retention` setting has passed, or until the mailbox needs the space. While
-    /// the feature `RetainedMessages` is disabled, they stay pending instead.
+    /// The messages become *retained*: they stay in the mailbox, but are not pushed again and no
+    /// longer count against their senders' quotas. [`crate::Messaging::receive`] returns a retained
+    /// message until one of these events occurs:
     ///
-    /// Returns at once. The session retries until the change is committed.
+    /// - The device acknowledges the message.
+    /// - The time in the `pong-retention` setting has passed.
+    /// - The mailbox needs the space.
+    ///
+    /// While the feature `RetainedMessages` is disabled, the messages stay pending instead.
+    ///
+    /// The call returns immediately. The session retries until the change is committed.
     fn retain(&self, items: &[(Priority, u64)]);
 
     /// Retries the rejected pushes and resumes delivery after `delay`.
@@ -39,8 +44,9 @@ pub trait Session: Send + Sync + 'static {
     /// Stores a message like [`crate::Messaging::send`], but preserves the connection's send order.
     ///
     /// Messages with the same recipient and priority are accepted in the order in which their
-    /// futures were first polled, even if nodes crash. Sends are pipelined. If the outcome of one
-    /// message is unknown, later messages are not accepted until it is resolved.
+    /// futures were first polled, even if nodes crash. A send does not wait for the response to the
+    /// previous send. But if it is unknown whether a message was stored, later messages are not
+    /// accepted until that is determined.
     fn send(
         self: Arc<Self>,
         message: NewMessage,
@@ -65,10 +71,11 @@ pub trait PushSink: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Push {
-    /// Messages in delivery order. Each counts against the connection's delivery window until the
-    /// connection calls [`Session::mark_delivered`].
+    /// Messages in delivery order. Each message counts against the connection's limit on unwritten
+    /// messages until the connection calls [`Session::mark_delivered`].
     Messages(Vec<Arc<Message>>),
-    /// A range of sequence numbers that will never be delivered.
+    /// A range of message sequence numbers that the device will never receive, because those
+    /// messages expired or were canceled.
     Skipped {
         /// The priority of the skipped messages.
         priority: Priority,
@@ -79,7 +86,8 @@ pub enum Push {
         /// The reason for the gap: `"expired"` or `"cancelled"`.
         reason: &'static str,
     },
-    /// An ephemeral frame, encoded by the sender's frontend.
+    /// A frame of live data that is never stored, such as call audio. The frontend that serves the
+    /// sender has already encoded it.
     Ephemeral(Bytes),
     /// A request to close the connection.
     Close(CloseReason),
@@ -99,11 +107,13 @@ pub enum CloseReason {
     TryAgainLater,
 }
 
-/// The limit on messages that have been pushed to a connection but not yet written to its socket.
+/// A flow control limit on the messages that the cluster has pushed to a connection, but that the
+/// connection has not yet written to its socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryWindow {
-    /// Maximum number of messages in the window.
+    /// Maximum number of messages that may wait to be written to the connection's socket.
     pub messages: u32,
-    /// Maximum total content size in the window, in bytes.
+    /// Maximum total content size of the messages that wait to be written to the connection's
+    /// socket, in bytes.
     pub bytes: u32,
 }

@@ -1,4 +1,4 @@
-//! Secondary indexes and their feeds.
+//! Tests of secondary indexes and their feeds (ordered event logs).
 
 use heliograph_cluster_api::{
     Feature,

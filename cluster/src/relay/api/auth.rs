@@ -28,8 +28,8 @@ use crate::{
     },
 };
 
-/// Number of attempts to generate a key id that is unused in the slot. Ids have 64 random bits, so
-/// even one collision is very unlikely.
+/// Number of attempts to generate an API key id that no other key in the same hash slot has. Ids
+/// have 64 random bits, so even one collision is very unlikely.
 const MAX_KEY_ID_ATTEMPTS: usize = 3;
 
 /// Number of attempts to look up an API key when concurrent revocations invalidate the result.
@@ -141,7 +141,8 @@ impl AuthApi {
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
         self.issue_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
-            // The old key was revoked after the client authenticated.
+            // Here, `DeviceTaken` means that the API key to be replaced was revoked after the
+            // client authenticated with it.
             RelayError::DeviceTaken => RelayError::Unauthenticated,
             error => error,
         })
@@ -323,9 +324,10 @@ impl AuthApi {
         let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
-        // A ticket does not carry the registration time, so the device counts as established until
-        // it reconnects. Contacts are auto-approved until the subscription reports the device's
-        // actual policy.
+        // A resume ticket contains neither the device's registration time nor its accept policy.
+        // The limits for new devices therefore do not apply until the device reconnects. Its
+        // recipients are approved as contacts automatically, until the mailbox subscription reports
+        // the actual policy.
         let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
         Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
     }

@@ -22,7 +22,8 @@ pub(crate) struct DeviceAdminApi {
 }
 
 impl DeviceAdminApi {
-    /// Returns the next page of devices, visiting shards in slot order.
+    /// Returns the next page of registered devices. The listing visits the shards in the order of
+    /// their hash slots.
     pub(super) async fn list_devices(
         &self,
         DeviceCursor(from): DeviceCursor,

@@ -142,16 +142,16 @@ impl MessagingApi {
                         self.tracer.trace_delivery(&device, &messages);
                         return Ok(messages);
                     }
-                    // All of these messages were removed during the fetch. Continue with the
-                    // messages after them.
+                    // All of these messages were removed from the mailbox while their content was
+                    // being loaded. Continue with the messages after them.
                 }
                 Ok(RelayResponse::Messages(_)) if Instant::now() >= wait_deadline => {
                     return Ok(Vec::new());
                 }
                 Ok(RelayResponse::Messages(_)) => {}
                 Ok(_) => return Err(RelayError::Unavailable),
-                // All long poll slots are taken. Fall back to periodic polling so that the client
-                // still gets its messages.
+                // This node has reached its limit on concurrent long polls. Poll periodically
+                // instead, so that the client still gets its messages.
                 Err(RelayError::Overloaded) if class == RequestClass::LongPoll => {
                     can_long_poll = false
                 }

@@ -33,8 +33,9 @@ const PREFIX: &str = "hgt1_";
 /// Lifetime of a resume ticket. Reconnecting takes at most a few seconds, even when many clients
 /// reconnect with staggered delays.
 pub(crate) const TICKET_TTL: Duration = Duration::from_secs(30);
-/// Maximum amount by which the issuer may overestimate the target's uptime. Allows for rounding and
-/// for a pause of the target around a heartbeat.
+/// Maximum amount by which the node that issues a resume ticket may overestimate the uptime of the
+/// node that redeems it. The margin allows for rounding, and for a pause of the redeeming node
+/// around the time of a heartbeat.
 const UPTIME_TOLERANCE: Duration = Duration::from_secs(5);
 /// Size of a ticket's fixed fields: boot id, node id, expiry, nonce and key id.
 const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8;
@@ -127,8 +128,8 @@ impl TicketVerifier {
         self.consume_nonce(expires_ms, nonce, uptime_ms).then_some(bearer)
     }
 
-    /// Marks a nonce as used. Returns `true` if this is its first use and the ticket's expiry is
-    /// valid.
+    /// Marks the nonce of a resume ticket as used. Returns `true` if the nonce was unused and the
+    /// ticket's expiry time is neither past nor too far in the future.
     fn consume_nonce(&self, expires_ms: u64, nonce: [u8; 16], uptime_ms: u64) -> bool {
         let max_ttl_ms =
             u64::try_from((TICKET_TTL + UPTIME_TOLERANCE).as_millis()).unwrap_or(u64::MAX);

@@ -21,7 +21,8 @@ use crate::{
     relay::wire::{KeyRecord, LeaderError, RelayResponse, SenderRecord},
 };
 
-/// Handles the requests that lease API keys to nodes or revoke them.
+/// Handles requests that look up an API key for another node to cache, and requests that revoke API
+/// keys.
 pub(super) struct AuthHandler {
     shards: Arc<LedShards>,
     leases: Arc<Mutex<GrantedLeases>>,
@@ -62,8 +63,8 @@ impl AuthHandler {
         }
         self.grantor.grant_lease(from, boot_id);
         let lease = self.leases.lock().add_key(from, slot, key_id, key.mailbox);
-        // Read the key again. A revocation between the first read and the lease would not have
-        // notified this holder.
+        // Read the API key again. If the key was revoked after the first read but before it was
+        // added to the lease, the requesting node was not notified of the revocation.
         let mut key = read_key(&shard, slot, key_id)?;
         if let Some(key) = &mut key {
             key.sender = self.sender_record(&shard, &key.mailbox)?;
@@ -109,8 +110,8 @@ impl AuthHandler {
         let leader_since = self.grantor.enter_term(fence);
         let outcome = propose_to(&shard, Command::Recovery(command), deadline).await?;
         if let Outcome::Recovered { key_ids } = &outcome {
-            // Revoke the old keys by id, so that a delayed request cannot close connections that
-            // use the new key.
+            // Name each old API key by its id instead of revoking all of the device's keys.
+            // Otherwise a delayed notification could close connections that use the new key.
             let notifications = key_ids.iter().map(|key_id| {
                 self.key_holders.notify_key_holders(
                     mailbox,

@@ -40,7 +40,7 @@ impl DeviceAdminHandler {
         Self { shards: Arc::clone(shards), leases: Arc::clone(leases) }
     }
 
-    /// Returns the shard's slots, starting at `from`.
+    /// Returns the hash slots that belong to the shard, starting at slot `from`.
     fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
         let topology = self.shards.topology().ok_or(LeaderError::NotReady)?;
         let slots = (from.0..SLOT_COUNT).map(Slot);
@@ -98,7 +98,8 @@ impl DeviceAdminHandler {
             && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
             device: row.device,
-            // Skip the first 2 bytes of the mailbox key, which encode the slot.
+            // Build the pseudonym from the mailbox key, without the first 2 bytes, which encode the
+            // hash slot.
             pseudonym: hex::encode(&mailbox.0[2..8]),
             registered_ms: shard.calendar().to_date_ms(row.registered_ms),
             api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
@@ -111,8 +112,8 @@ impl DeviceAdminHandler {
         })
     }
 
-    /// Deletes a sender's pending messages from a shard, starting at slot `from`. Returns the
-    /// number deleted and the slot to continue from.
+    /// Deletes a sender's pending messages from a shard, starting at the hash slot `from`. Returns
+    /// the number of deleted messages, and the slot at which the next call must continue.
     pub(super) async fn purge_sender(
         &self,
         shard: ShardId,
@@ -129,7 +130,8 @@ impl DeviceAdminHandler {
             for mailbox in found.map_err(storage_error)? {
                 purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
             }
-            // A shard has hundreds of slots, so yield between slots to let other tasks run.
+            // A shard has hundreds of hash slots to search, so yield after each slot to let other
+            // tasks run.
             tokio::task::yield_now().await;
         }
         Ok(RelayResponse::Purged(purged, None))

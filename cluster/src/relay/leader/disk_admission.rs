@@ -1,17 +1,18 @@
-//! Admission control based on disk usage.
+//! Decides which new messages to reject, based on disk usage.
 //!
-//! As disks fill up, messages from new devices and the largest messages are rejected first.
-//! Accepted messages are never deleted. This module does no I/O.
+//! As disks fill up, messages from newly registered devices and the largest messages are rejected
+//! first. Accepted messages are never deleted. This module does no I/O.
 
 use crate::model::MAX_CONTENT_BYTES;
 
-/// Disk usage at which new devices are rejected and the maximum message size starts to shrink.
+/// Disk usage, in percent, from which messages from newly registered devices are rejected. Above
+/// this usage, the maximum message size also shrinks as the disk fills.
 const HIGH_WATERMARK_PERCENT: u64 = 80;
-/// Size of a message that is admitted until the disk is almost full, such as a text or a call
-/// invitation.
+/// Messages up to this size, such as a text or a call invitation, are accepted until the disk is
+/// almost full.
 ///
-/// Half of the quota for new devices is reserved for such messages, so that one device's files
-/// cannot block the other devices.
+/// Half of the storage quota for newly registered devices is reserved for such small messages. One
+/// new device therefore cannot block all other new devices by uploading files.
 const SMALL_MESSAGE_BYTES: u64 = 4 * 1024;
 
 /// The size limits that a leader enforces at the current disk usage.
@@ -24,7 +25,7 @@ pub(crate) struct DiskAdmission {
     pub(crate) max_bytes: u64,
 }
 
-/// Admission limits that accept every message.
+/// Size limits that accept every message. They apply while there is enough disk space.
 pub(crate) const UNLIMITED: DiskAdmission =
     DiskAdmission { max_new_device_bytes: Some(u64::MAX), max_bytes: u64::MAX };
 
@@ -36,12 +37,12 @@ pub(crate) fn used_percent((free, total): (u64, u64), quota_percent: u8) -> Opti
 }
 
 impl DiskAdmission {
-    /// Computes the limits from the local disk's `free` and `total` bytes, assuming that all nodes
-    /// have similar disks.
+    /// Computes the message size limits from the local disk's `free` and `total` bytes, assuming
+    /// that all nodes have similar disks.
     ///
-    /// One copy of the cluster's data is spread over `disk_count` disks. New devices currently
-    /// store `new_device_bytes` and may use `quota_percent` of that capacity. A `quota_percent` of
-    /// 100 disables all limits.
+    /// The cluster's capacity is `disk_count` such disks, because one copy of its data is spread
+    /// over that many. Newly registered devices may use `quota_percent` of this capacity, and
+    /// currently use `new_device_bytes`. A `quota_percent` of 100 disables all limits.
     pub(crate) fn new(
         (free, total): (u64, u64),
         disk_count: u64,
@@ -64,7 +65,8 @@ impl DiskAdmission {
         Self { max_new_device_bytes, max_bytes: max_bytes.max(SMALL_MESSAGE_BYTES) }
     }
 
-    /// Returns `true` if the limits allow a message of this size from this kind of sender.
+    /// Returns `true` if there is enough disk space to accept a message of this size. Stricter
+    /// limits apply if the sender is a newly registered device.
     pub(crate) fn admits(self, is_new_device: bool, bytes: u64) -> bool {
         let is_admitted =
             !is_new_device || self.max_new_device_bytes.is_some_and(|max| bytes <= max);
@@ -89,7 +91,8 @@ mod tests {
         assert_eq!(
             admission(21, 9 * GIB),
             UNLIMITED,
-            "9 GiB should be below half of the 20 GiB quota"
+            "9 GiB of data from new devices should not limit them, because it is below half of \
+             their 20 GiB quota"
         );
         for new_device_bytes in [10 * GIB, 19 * GIB] {
             let small_only = admission(21, new_device_bytes);
@@ -105,7 +108,7 @@ mod tests {
         );
         assert!(
             admission(90, 20 * GIB).admits(false, GIB) && !admission(20, 0).admits(false, GIB),
-            "a large file should be admitted only below the high watermark"
+            "a large file should be accepted only while disk usage is below 80%"
         );
         let full = admission(19, 0);
         assert!(!full.admits(true, 1) && full.admits(false, 900_000));
@@ -116,7 +119,8 @@ mod tests {
         );
         assert!(
             admission(0, 0).admits(false, SMALL_MESSAGE_BYTES),
-            "small messages should be left to the low disk space check"
+            "a small message should pass even on a full disk, because a separate check handles \
+             low disk space"
         );
     }
 

@@ -1,4 +1,5 @@
-//! Notifies the outbox dispatcher of shards that have pending entity messages.
+//! Notifies the task that delivers messages between entities when a shard has such messages
+//! waiting.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use tokio::sync::Notify;
 
 use crate::model::ShardId;
 
-/// Wakes the outbox dispatcher and records which shards to scan.
+/// Wakes the task that delivers messages between entities, and records which shards have such
+/// messages waiting.
 #[derive(Debug, Default)]
 pub(crate) struct DispatchSignal {
     shards: Mutex<BTreeSet<ShardId>>,
@@ -15,13 +17,15 @@ pub(crate) struct DispatchSignal {
 }
 
 impl DispatchSignal {
-    /// Schedules a scan of the shard for pending entity messages.
+    /// Wakes the task that delivers messages between entities, and makes it search this shard for
+    /// waiting messages.
     pub(crate) fn wake(&self, shard: ShardId) {
         self.shards.lock().insert(shard);
         self.notify.notify_one();
     }
 
-    /// Returns the shards to scan, and clears the set.
+    /// Returns the shards that may have entity messages waiting, and forgets them until `wake` is
+    /// called for them again.
     pub(crate) fn take_shards(&self) -> BTreeSet<ShardId> {
         std::mem::take(&mut *self.shards.lock())
     }

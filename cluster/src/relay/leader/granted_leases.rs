@@ -1,8 +1,9 @@
-//! The leases that this node has granted as a shard leader.
+//! The leases that this node, as a shard leader, has granted to nodes that serve clients.
 //!
-//! Each node holds one lease, which covers all of its subscriptions and cached API keys. The holder
-//! counts the lease from when it sent the request, so the lease expires there first. Once a lease
-//! expires here, the holder is guaranteed to have stopped using it.
+//! Each such node holds one lease, which keeps all of its mailbox subscriptions and cached API keys
+//! valid. That node measures the lease's duration from the time it sent its request, so the lease
+//! expires on that node first. Once a lease has expired on the leader, its holder is guaranteed to
+//! have stopped using it.
 //!
 //! This module does no I/O. The caller passes in the current time.
 
@@ -19,12 +20,14 @@ use crate::{
     model::{MailboxKey, ShardId, Slot},
 };
 
-/// Time after which a lease expires unless it is renewed.
+/// Time after which a node's lease on its mailbox subscriptions and cached API keys expires, unless
+/// the node renews the lease.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of subscriptions per node: 10 times the connections that a node is sized for.
 const MAX_SUBSCRIPTIONS_PER_NODE: usize = 200_000;
-/// Maximum number of leased API keys per node, equal to the subscription limit. Further keys are
-/// returned without a lease and cannot be cached.
+/// Maximum number of API keys that a leader allows one node to cache. Equal to the limit on
+/// subscriptions per node. Further keys are returned without a lease, so the node cannot cache
+/// them.
 const MAX_KEYS_PER_NODE: usize = 200_000;
 
 /// A mailbox subscription that is covered by a node's lease.
@@ -39,13 +42,16 @@ pub(crate) struct LeasedSubscription {
 /// The result of adding a subscription to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeOutcome {
-    /// The subscription is new or replaces an older generation.
+    /// The subscription was added. It is either new or replaces an earlier subscription of the same
+    /// connection.
     Added,
     /// The subscription already exists, so the request is a duplicate.
     Duplicate,
-    /// A newer generation of the subscription already exists.
+    /// The request is outdated: the same connection has already subscribed again with a later
+    /// request.
     Stale,
-    /// The node has no lease or has reached its subscription limit.
+    /// The subscription was not added, because the requesting node has no lease or already has the
+    /// maximum number of subscriptions.
     Full,
 }
 
@@ -54,15 +60,17 @@ struct Subscription {
     generation: u32,
     mailbox: MailboxKey,
     shard: ShardId,
-    /// Number of the last delivery sent.
+    /// Sequence number of the last delivery (batch of messages) that was sent to the connection.
     sent: u64,
-    /// The value of `sent` at the last renewal. That delivery should arrive before the next
-    /// renewal.
+    /// Sequence number of the last delivery that was sent before the lease was last renewed. The
+    /// connection should receive that delivery before the next renewal.
     expected: u64,
-    /// Number of the last delivery that the lease holder reported as received.
+    /// Sequence number of the last delivery (batch of messages) that the connection's node reported
+    /// as received.
     received: u64,
-    /// Whether the mailbox actor has stopped. Every renewal reports the subscription until the
-    /// holder resubscribes.
+    /// Whether the mailbox's actor has stopped, so that this subscription gets no more messages.
+    /// The leader reports this in its response to every lease renewal, until the connection
+    /// resubscribes.
     is_broken: bool,
 }
 
@@ -72,26 +80,31 @@ struct Lease {
     id: u64,
     expires_at: Instant,
     subscriptions: BTreeMap<u64, Subscription>,
-    /// Ids of the sessions that have unconfirmed deliveries or a broken subscription.
+    /// Ids of the sessions that the leader must check at each lease renewal. Either a delivery to
+    /// the session was not yet reported as received, or the session's mailbox actor has stopped.
     unconfirmed: BTreeSet<u64>,
     keys: BTreeSet<(Slot, u64)>,
 }
 
-/// The leases granted to each node, with the subscriptions and API keys that they cover.
+/// The lease that this leader has granted to each node, with the mailbox subscriptions and cached
+/// API keys that the lease keeps valid.
 #[derive(Debug, Default)]
 pub(crate) struct GrantedLeases {
     nodes: BTreeMap<NodeId, Lease>,
-    // The indexes are flat because most mailboxes have one subscription and most keys have one
-    // holder. Nested sets would take 5 times the memory.
+    // `by_mailbox` and `by_key` use tuples as keys instead of nested sets, which would take 5 times
+    // the memory. Most mailboxes have one subscription, and most API keys are cached by one node.
     by_mailbox: BTreeSet<(MailboxKey, SubscriptionId)>,
-    /// Maps each leased API key and its holder node to the mailbox of the key's owner.
+    /// Records which nodes may cache which API keys. Maps the hash slot, key id and caching node to
+    /// the mailbox of the device that owns the key.
     by_key: BTreeMap<(Slot, u64, NodeId), MailboxKey>,
 }
 
 impl GrantedLeases {
-    /// Renews the lease of process `boot_id` on `node`, or creates a lease with id `new_id`.
+    /// Renews the lease of `node` if it is still valid and belongs to the process `boot_id`.
+    /// Otherwise replaces it with a new lease with id `new_id`.
     ///
-    /// Returns the lease id and the subscriptions that were removed with the node's previous lease.
+    /// Returns the lease id, and the mailbox subscriptions that ended because the previous lease
+    /// was replaced.
     pub(crate) fn grant(
         &mut self,
         node: NodeId,
@@ -119,10 +132,11 @@ impl GrantedLeases {
         (new_id, removed)
     }
 
-    /// Renews lease `id`. Returns `None` if the lease is unknown or expired.
+    /// Renews the lease `id` of `node`. Returns `None` if the lease is unknown or expired.
     ///
-    /// Otherwise returns the session id and expected delivery number of each subscription that
-    /// lacks a delivery sent before the previous renewal.
+    /// Otherwise returns the sessions that have still not received a delivery that was sent before
+    /// the previous renewal. Each result is a session id and the number of the delivery that should
+    /// have arrived.
     pub(crate) fn renew(
         &mut self,
         node: NodeId,
@@ -202,7 +216,9 @@ impl GrantedLeases {
         Some(to_leased(id, &subscription))
     }
 
-    /// Returns the subscription's mailbox if this generation of the subscription is active.
+    /// Returns the mailbox of a subscription. Returns `None` if the subscription is unknown, if its
+    /// mailbox actor has stopped, or if `generation` does not match the connection's latest
+    /// subscribe request.
     pub(crate) fn subscription_mailbox(
         &self,
         id: SubscriptionId,
@@ -213,7 +229,8 @@ impl GrantedLeases {
         is_active.then_some(subscription.mailbox)
     }
 
-    /// Records the number of the last delivery sent to a subscription.
+    /// Records the sequence number of the last delivery (batch of messages) that was sent to a
+    /// subscribed connection.
     pub(crate) fn record_sent(&mut self, id: SubscriptionId, generation: u32, delivery_no: u64) {
         let Some(lease) = self.nodes.get_mut(&NodeId(id.node)) else { return };
         let Some(subscription) = lease.subscriptions.get_mut(&id.number) else { return };
@@ -223,8 +240,8 @@ impl GrantedLeases {
         }
     }
 
-    /// Marks a mailbox's subscriptions as broken after its actor stops, and returns them. Their
-    /// holders must resubscribe.
+    /// Called after a mailbox's actor has stopped. Marks the mailbox's subscriptions as broken and
+    /// returns them. The affected connections must resubscribe.
     pub(crate) fn on_mailbox_stopped(&mut self, mailbox: &MailboxKey) -> Vec<LeasedSubscription> {
         let mut broken = Vec::new();
         for id in subscription_ids(&self.by_mailbox, mailbox) {
@@ -268,8 +285,8 @@ impl GrantedLeases {
         subscription_ids(&self.by_mailbox, mailbox).map(|id| NodeId(id.node)).collect()
     }
 
-    /// Adds an API key to a node's lease. Returns the lease id, or `None` if the node has no lease
-    /// or too many keys.
+    /// Records that `node` may cache an API key while its lease is valid. Returns the lease id, or
+    /// `None` if the node has no lease or already caches too many keys.
     pub(crate) fn add_key(
         &mut self,
         node: NodeId,
@@ -312,8 +329,8 @@ impl GrantedLeases {
         }
     }
 
-    /// Returns a device's leased API keys with their holder nodes. A `key_id` of `None` matches all
-    /// of the device's keys.
+    /// Returns the API keys of a device that nodes may have cached, each with the caching node. A
+    /// `key_id` of `None` matches all of the device's keys.
     fn leased_keys(
         &self,
         mailbox: &MailboxKey,
@@ -325,14 +342,15 @@ impl GrantedLeases {
         self.by_key.range(range).filter(move |(_, owner)| *owner == mailbox).map(|(key, _)| *key)
     }
 
-    /// Returns the expiry time of lease `id`, or `None` if it has ended. The holder no longer uses
-    /// a lease that has ended here.
+    /// Returns the expiry time of the lease `id` of `node`, or `None` if that lease has ended. Once
+    /// a lease has ended on the leader, `node` has also stopped using it.
     pub(crate) fn expiry(&self, node: NodeId, id: u64, now: Instant) -> Option<Instant> {
         let lease = self.nodes.get(&node)?;
         (lease.id == id && lease.expires_at > now).then_some(lease.expires_at)
     }
 
-    /// Removes expired leases and returns their subscriptions.
+    /// Removes the expired leases of all nodes, and returns the mailbox subscriptions that ended
+    /// with them.
     pub(crate) fn remove_expired(&mut self, now: Instant) -> Vec<LeasedSubscription> {
         let expired: Vec<_> = self
             .nodes
@@ -469,7 +487,11 @@ mod tests {
         leases.add_subscription(id(A, 1), 1, phone, S);
         leases.record_sent(id(A, 1), 1, 4);
         let mut renew = |received: &[(u64, u64)]| leases.renew(A, 77, received, now).unwrap();
-        assert_eq!(renew(&[(1, 3)]), [], "a delivery that may be in flight should not be reported");
+        assert_eq!(
+            renew(&[(1, 3)]),
+            [],
+            "a delivery that may still be on its way should not be reported as lost"
+        );
         assert_eq!(renew(&[]), [(1, 4)]);
         assert_eq!(renew(&[(1, 4)]), []);
         assert_eq!(renew(&[]), []);
@@ -477,7 +499,7 @@ mod tests {
         assert_eq!(
             leases.renew(A, 77, &[], now),
             Some(vec![]),
-            "a delivery for another generation should be ignored"
+            "a delivery for a different generation of the subscription should be ignored"
         );
     }
 

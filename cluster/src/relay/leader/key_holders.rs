@@ -44,7 +44,7 @@ enum NotifyResult {
     Unknown,
 }
 
-/// Queue of revoked API keys whose lease holders have not yet been notified.
+/// Queue of revoked API keys. The nodes that may have cached these keys have not been notified yet.
 #[derive(Default)]
 pub(super) struct RevokedKeyQueue {
     pending: Mutex<BTreeSet<(MailboxKey, u64)>>,
@@ -63,12 +63,14 @@ impl RevokedKeyQueue {
     }
 }
 
-/// Sends [`KeyEvent`]s to the nodes that hold a lease on an API key.
+/// Sends a [`KeyEvent`] to the nodes that may have cached an API key, when the key is revoked or
+/// changes.
 pub(super) struct KeyHolders {
     shards: Arc<LedShards>,
     leases: Arc<Mutex<GrantedLeases>>,
     notifier: Arc<Notifier>,
-    /// Revoked API keys whose lease holders are notified in the background.
+    /// Revoked API keys for which a background task must still notify the nodes that may have
+    /// cached them.
     pub(super) revoked_keys: RevokedKeyQueue,
 }
 
@@ -107,7 +109,8 @@ impl KeyHolders {
         }
     }
 
-    /// Notifies lease holders of revoked API keys until the future is dropped.
+    /// For each revoked API key in the queue, notifies the nodes that may have cached the key. Runs
+    /// until the future is dropped.
     pub(super) async fn run_revocation_notifier(self: Arc<Self>) {
         loop {
             let revoked = self.revoked_keys.next_batch().await;
@@ -181,9 +184,11 @@ impl KeyHolders {
         RelayResponse::Revoked
     }
 
-    /// Removes revoked keys from a node's lease after the node confirms.
+    /// Called when `node` confirms a notification about a device's API keys. If the keys were
+    /// revoked, records that the node no longer caches them.
     ///
-    /// Changed keys stay leased, because the node may already have fetched them again.
+    /// If the keys only changed, they stay in the node's lease, because the node may already have
+    /// fetched them again.
     fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
         if let KeyEvent::Revoked(key_id) = event {
             self.leases.lock().remove_keys(node, mailbox, key_id);

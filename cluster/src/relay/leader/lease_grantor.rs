@@ -1,4 +1,5 @@
-//! Grants leases to nodes, and ends them when they expire or the leader's term ends.
+//! Grants the leases that keep other nodes' mailbox subscriptions and cached API keys valid. Ends
+//! those leases when they expire or when this leader's Raft term ends.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,10 +20,11 @@ use crate::{
     relay::wire::{LeaderError, RelayResponse},
 };
 
-/// Time that a new leader waits before it confirms a key revocation.
+/// Time after an election during which the new leader does not confirm that an API key is revoked,
+/// because another node may still have the key cached.
 ///
-/// The previous leader may have leased the key up to 1 s after it last reached a quorum, and that
-/// lease lasts another 1 s.
+/// The previous leader may have allowed a node to cache the key up to 1 s after that leader last
+/// reached a quorum. That permission lasts another 1 s.
 const PREVIOUS_LEASE_GRACE_PERIOD: Duration = Duration::from_millis(2500);
 
 /// The term and start time of this node's leadership of a shard.
@@ -32,7 +34,8 @@ struct LeaderTerm {
     since: Instant,
 }
 
-/// Keeps the [`GrantedLeases`] consistent with time and with this node's leader terms.
+/// Updates the [`GrantedLeases`]: creates and renews the leases of other nodes, and ends them when
+/// they expire or when this node's Raft term as leader ends.
 pub(super) struct LeaseGrantor {
     shards: Arc<LedShards>,
     leases: Arc<Mutex<GrantedLeases>>,
@@ -60,8 +63,9 @@ impl LeaseGrantor {
         }
     }
 
-    /// Returns the time at which this node began leading under `fence`. The first call in a term
-    /// revokes the shard's grants from earlier terms.
+    /// Returns the time at which this node became the shard's leader for the Raft term in `fence`.
+    /// The first call in a term ends the shard's mailbox subscriptions and API key leases from
+    /// earlier terms.
     pub(super) fn enter_term(&self, fence: Fence) -> Instant {
         let mut leader_terms = self.leader_terms.lock();
         if let Some(current) = leader_terms.get(&fence.shard)
@@ -77,7 +81,7 @@ impl LeaseGrantor {
         since
     }
 
-    /// Revokes the grants of a shard that this node no longer leads.
+    /// Ends all mailbox subscriptions and API key leases of a shard that this node no longer leads.
     pub(super) fn leave_term(&self, shard: ShardId) {
         let mut leader_terms = self.leader_terms.lock();
         if leader_terms.remove(&shard).is_some() {
@@ -123,7 +127,8 @@ impl LeaseGrantor {
         RelayResponse::Renewed { lost_shards: lost.map(|(shard, _)| *shard).collect(), lagging }
     }
 
-    /// Removes expired leases and ends their subscriptions.
+    /// Removes the leases that nodes did not renew in time, and ends the mailbox subscriptions of
+    /// those nodes.
     pub(super) fn remove_expired(&self) {
         let expired = self.leases.lock().remove_expired(Instant::now());
         for leased in expired {

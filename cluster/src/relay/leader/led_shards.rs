@@ -22,18 +22,19 @@ pub(crate) struct LedShards {
 }
 
 impl LedShards {
-    /// Returns the topology, or `None` if the cluster is not yet formed.
+    /// Returns the cluster's topology (its nodes, shards and settings), or `None` if this node is
+    /// not part of a cluster yet.
     pub(super) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.borrow().clone()
     }
 
-    /// Returns `true` if the cluster is formed and has enabled the feature.
+    /// Returns `true` if this node is part of a cluster and that cluster has enabled `feature`.
     pub(super) fn has_feature(&self, feature: Feature) -> bool {
         self.topology.borrow().as_ref().is_some_and(|topology| topology.has_feature(feature))
     }
 
-    /// Returns the slot's shard and its fence, or an error if this node holds no valid leader lease
-    /// for the shard.
+    /// Returns the shard that owns the hash slot, and a `Fence` with the shard's current Raft term.
+    /// Fails if this node does not hold a valid leader lease for that shard.
     pub(crate) fn require_slot_leader(
         &self,
         slot: Slot,

@@ -102,8 +102,9 @@ impl Mailboxes {
     pub(super) fn on_applied(&self, mailbox: &MailboxKey, event: MailboxEvent) {
         let Some(handle) = self.registry.get(mailbox) else { return };
         if let Err((TrySendError::Full, _)) = handle.try_send(event) {
-            // The actor would miss this event. Stop it, so that its connections resubscribe and
-            // read the mailbox from storage.
+            // The mailbox actor's inbox is full, so the actor would miss this event. Stop the
+            // actor. Its connections then resubscribe, and a new actor reads the mailbox from
+            // storage.
             tracing::warn!("mailbox actor inbox overflowed, restarting the actor");
             self.stop_mailbox(&handle);
         }

@@ -18,25 +18,25 @@ use crate::{
     model::{DeviceId, MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
 };
 
-/// Minimum time before a device is notified again about the same messages, or while it has not read
-/// its mailbox.
+/// Minimum time between two push notifications to a device. A new message can trigger a
+/// notification sooner, but only if the device has read its mailbox since the last notification.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// Each device gets at most one push notification per this interval, with bursts of up to
-/// [`RATE_LIMIT_BURST`].
+/// On average, each device gets at most one push notification per this interval. Bursts of up to
+/// [`RATE_LIMIT_BURST`] notifications are allowed.
 ///
-/// The limit prevents abuse: a device chooses its own push endpoint and can trigger notifications
-/// by writing to itself.
+/// The limit prevents abuse: a device chooses the URL that receives its notifications, and can
+/// trigger notifications by sending messages to itself.
 const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(60);
 
 const RATE_LIMIT_BURST: u32 = 10;
 
-/// Maximum number of queued push triggers. Further triggers are dropped, and the device's next
-/// message triggers it again.
+/// Maximum number of queued requests for a push notification. Further requests are dropped. The
+/// next message for an affected device requests a notification again.
 const MAX_PENDING_TRIGGERS: usize = 65_536;
 
-/// Delay between becoming leader and scanning the shard for devices to notify. Online devices
-/// resubscribe within this time.
+/// Time that a new leader waits before it searches its shard for devices that need a push
+/// notification. Devices that are online resubscribe within this time, so they are not notified.
 const SCAN_DELAY: Duration = Duration::from_secs(30);
 
 /// Rate-limited queue of the devices that need a push notification.
@@ -50,9 +50,10 @@ pub(super) struct TriggerQueue {
 struct State {
     history: MailboxMap<TriggerHistory>,
     ready: VecDeque<MailboxKey>,
-    /// Postponed push triggers, ordered by due time.
+    /// Push notifications that were postponed, ordered by the time at which they are due.
     deferred: BTreeSet<(Instant, MailboxKey)>,
-    /// Shards to scan for devices that need a push notification, with the due time of each scan.
+    /// Shards that must be searched for devices that need a push notification, each with the time
+    /// at which the search is due.
     scans: VecDeque<(Instant, ShardId)>,
 }
 
@@ -68,10 +69,10 @@ impl State {
 #[derive(Clone, Copy)]
 struct TriggerHistory {
     triggered_at: Instant,
-    /// Whether the device has read its mailbox since its last notification.
+    /// Whether the device has read its mailbox since its last push notification.
     has_fetched: bool,
-    /// Time at which the device's burst allowance is fully restored. Each notification adds
-    /// [`RATE_LIMIT_INTERVAL`].
+    /// The time from which the rate limit allows a full burst of push notifications to the device
+    /// again. Each notification moves this time later by [`RATE_LIMIT_INTERVAL`].
     rate_limit_at: Instant,
 }
 
@@ -90,8 +91,8 @@ impl TriggerQueue {
             if !entry.has_fetched {
                 return;
             }
-            // The device connected after its last notification but left messages pending. Notify it
-            // again later.
+            // The device connected after its last push notification, but still has pending
+            // messages. Schedule another push notification for later.
             state.defer(entry.triggered_at + REPEAT_INTERVAL, mailbox);
         } else if state.ready.len() >= MAX_PENDING_TRIGGERS {
             return;
@@ -111,7 +112,8 @@ impl TriggerQueue {
         self.notify.notify_one();
     }
 
-    /// Records that a device has read its mailbox.
+    /// Records that a device has read its mailbox, so that a new message may trigger another push
+    /// notification.
     pub(super) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
         if !state.history.is_empty()
@@ -121,8 +123,8 @@ impl TriggerQueue {
         }
     }
 
-    /// Schedules a scan of a newly led shard, to send notifications that the previous leader
-    /// missed.
+    /// Schedules a search of a shard whose leader this node has just become. The search finds push
+    /// notifications that the previous leader did not send.
     pub(super) fn schedule_scan(&self, shard: ShardId) {
         let mut state = self.state.lock();
         state.scans.retain(|(_, queued)| *queued != shard);
@@ -154,7 +156,7 @@ impl TriggerQueue {
 
 enum NextAction {
     Mailbox(MailboxKey),
-    /// A postponed push trigger is now due.
+    /// A postponed push notification for this mailbox is now due.
     Deferred(MailboxKey),
     Scan(ShardId),
     Wait(Option<Instant>),
@@ -217,7 +219,8 @@ impl PushTriggers {
                 NextAction::Scan(shard) => self.scan_shard(shard).await,
                 NextAction::Wait(None) => self.queue.notify.notified().await,
                 NextAction::Wait(Some(until)) => {
-                    // Wait for a new trigger or the next due time. A timeout is not an error.
+                    // Wait until a push notification is requested or scheduled work is due. The
+                    // timeout only means that work is due, so it is not an error.
                     let _ = tokio::time::timeout_at(until, self.queue.notify.notified()).await;
                 }
             }
@@ -235,7 +238,8 @@ impl PushTriggers {
                 .unwrap_or_default()
                 .into_iter()
                 .for_each(|mailbox| self.trigger_if_offline(mailbox, false));
-            // A shard has hundreds of slots, so yield between slots to let other tasks run.
+            // A shard has hundreds of hash slots to search, so yield after each slot to let other
+            // tasks run.
             tokio::task::yield_now().await;
         }
     }
@@ -251,7 +255,8 @@ mod tests {
         let (triggers, greedy) = (TriggerQueue::default(), MailboxKey([1; 16]));
         let (started, mut pushes) = (Instant::now(), 0);
         while started.elapsed() < HOUR {
-            // The device sends itself a message and reads it immediately.
+            // Simulate a device that triggers push notifications by sending itself a message and
+            // reading it immediately.
             triggers.trigger(greedy, true);
             loop {
                 match triggers.next() {

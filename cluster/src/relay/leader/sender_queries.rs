@@ -84,8 +84,8 @@ impl SenderQueryHandler {
         let (found, is_accepted) = result.map_err(storage_error)?;
         let pending = found.into_iter().find(|found| found.sender == sender);
         if !is_accepted {
-            // A blocked sender sees its earlier messages as queued, and learns nothing more about
-            // their delivery.
+            // The recipient does not accept this sender. Report every known message of the sender
+            // as queued, so that the sender learns nothing about their delivery.
             let is_known = pending.is_some()
                 || shard.removal_reason(fingerprint, sender_fingerprint).is_some();
             return Ok(RelayResponse::MessageStatus(is_known.then_some(MessageStatus::Queued)));
@@ -119,7 +119,8 @@ impl SenderQueryHandler {
         position: MessagePosition,
         deadline: Instant,
     ) -> bool {
-        // A mailbox that is not in the registry has no readers.
+        // If the mailbox is not in the actor registry, no client is reading it, so the message does
+        // not count as delivered.
         let Some(handle) = self.mailboxes.registry.get(mailbox) else { return false };
         let (reply, reply_rx) = oneshot::channel();
         if handle.try_send(MailboxEvent::IsDelivered { position, reply }).is_err() {

@@ -1,8 +1,10 @@
-//! Cluster-wide storage quotas, per sender and for all new devices together.
+//! Cluster-wide storage quotas: one for each sender, and one that all newly registered devices
+//! share.
 //!
-//! Each shard counts its own usage. Once a second, leaders exchange their heaviest senders and
-//! reject over-quota messages before proposing them. The quota is soft: it can be exceeded by one
-//! second of traffic. In return, the state machine never depends on other shards.
+//! Each shard counts its own usage. Once a second, each leader reports the senders that use the
+//! most storage to the other nodes. Leaders reject messages that exceed a quota before proposing
+//! them to Raft. A quota can therefore be exceeded by up to one second of traffic. The advantage is
+//! that a shard's state machine never depends on other shards.
 
 use std::{
     collections::HashMap,
@@ -35,17 +37,20 @@ use crate::{
 /// Interval at which leaders measure sender usage and report it to other nodes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// This node's view of cluster-wide sender usage and the resulting admission limits.
+/// This node's view of how much storage each sender uses across the cluster, and the resulting
+/// limits on new messages.
 pub(crate) struct SenderQuotas {
     shards: Arc<LedShards>,
     notifier: Arc<Notifier>,
     usage: Mutex<ClusterSenderUsage>,
-    /// Usage of the senders that have reached the smallest configured quota, keyed by sender hash.
+    /// The storage usage of the senders that may be over their quota, keyed by a hash of the
+    /// sender's id. A sender is included if it has reached the smallest quota that is configured
+    /// for any device.
     heavy_senders: RwLock<HashMap<u64, UsageTotals>>,
     admission: Mutex<Option<DiskAdmission>>,
     disk_used_percent: AtomicU8,
-    /// Whether any sender is currently limited. Usually `false`, which lets messages skip the
-    /// admission checks.
+    /// Whether a storage quota or a disk space limit may currently reject a message. Usually
+    /// `false`, in which case new messages skip those checks.
     is_enforcing: AtomicBool,
 }
 
@@ -62,8 +67,8 @@ impl SenderQuotas {
         }
     }
 
-    /// Exchanges sender usage with other nodes and updates the admission limits, until the future
-    /// is dropped.
+    /// Periodically exchanges reports of each sender's storage usage with other nodes, and updates
+    /// the limits on new messages. Runs until the future is dropped.
     pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {
         loop {
             tokio::time::sleep(EXCHANGE_INTERVAL).await;
@@ -81,7 +86,8 @@ impl SenderQuotas {
         let reports = self.shards.replicas.all().into_iter().filter_map(|shard| {
             let fence = shard.fence()?;
             let ShardUsage { mut senders, new_device_bytes } = shard.usage();
-            // Sort by descending usage, so that truncation drops the lightest senders.
+            // Sort the senders by descending storage usage, so that truncating the list drops the
+            // senders that use the least.
             senders.sort_unstable_by_key(|(_, total)| {
                 std::cmp::Reverse((total.messages, total.bytes))
             });
@@ -103,7 +109,8 @@ impl SenderQuotas {
         self.update_enforcement(topology, disk, now);
     }
 
-    /// Recomputes the heavy senders and the disk admission limits.
+    /// Recomputes which senders may be over their storage quota, and which message sizes the
+    /// current disk usage allows.
     fn update_enforcement(&self, topology: &Topology, disk: (u64, u64), now: Instant) {
         let settings = &topology.settings.runtime;
         let quotas = settings.quotas.values().map(|quota| sender_limit(topology, quota));
@@ -135,8 +142,8 @@ impl SenderQuotas {
         self.usage.lock().record_remote(report, Instant::now());
     }
 
-    /// Checks a message against the disk limits and its sender's cluster-wide quota. Returns the
-    /// rejection, or `None` if the message is admitted.
+    /// Checks a new message against the disk space limits and its sender's cluster-wide quota.
+    /// Returns the reason for rejecting the message, or `None` if the message may be stored.
     pub(super) fn check_admission(&self, enqueue: &Enqueue) -> Option<Outcome> {
         if !enqueue.origin.counts_toward_sender_quota() || !self.is_enforcing.load(Relaxed) {
             return None;
@@ -155,7 +162,8 @@ impl SenderQuotas {
         (!self.has_space(enqueue.origin, bytes)).then_some(Outcome::InsufficientStorage)
     }
 
-    /// Returns `true` if the disk limits allow `bytes` bytes from this kind of sender.
+    /// Returns `true` if there is enough disk space to accept `bytes` bytes from a sender. Stricter
+    /// limits apply if `origin` is a newly registered device.
     pub(crate) fn has_space(&self, origin: MessageOrigin, bytes: u64) -> bool {
         let admission = *self.admission.lock();
         admission

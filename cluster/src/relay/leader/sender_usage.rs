@@ -1,5 +1,5 @@
-//! Sums the storage used by heavy senders across all shards, from the reports that leaders
-//! exchange.
+//! Adds up how much storage each sender uses across all shards. The input is the reports in which
+//! each shard's leader lists the senders that use the most storage.
 //!
 //! This module does no I/O.
 
@@ -12,19 +12,20 @@ use tokio::time::Instant;
 
 use crate::{machine::UsageTotals, model::ShardId, relay::wire::ShardUsageReport};
 
-/// Maximum number of senders in one shard's usage report (50 KiB). The heaviest senders are
-/// included.
+/// Maximum number of senders in one shard's storage usage report, which then takes 50 KiB. The
+/// report includes the senders that use the most storage.
 pub(crate) const MAX_REPORTED_SENDERS: usize = 2_048;
 /// Interval at which an unchanged usage report is resent, because notices can be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after which a usage report expires unless it is refreshed. A shard that stops reporting has
-/// no leader and accepts no messages.
+/// Time after which a shard's storage usage report is discarded, unless a newer report arrives.
+/// Discarding is safe, because a shard that stops reporting has no leader and accepts no messages.
 const REPORT_TTL: Duration = Duration::from_secs(60);
 
 struct ReportEntry {
     report: ShardUsageReport,
     updated_at: Instant,
-    /// Time of the report's last broadcast. `None` for a report received from another node.
+    /// The time at which this node last sent the storage usage report to the other nodes. `None` if
+    /// the report was received from another node.
     broadcast_at: Option<Instant>,
 }
 
@@ -47,13 +48,14 @@ impl SenderLimit {
         usage.messages >= self.messages || usage.bytes >= self.bytes
     }
 
-    /// Returns the smaller message limit and the smaller byte limit of the two.
+    /// Combines two sender limits: takes the lower of their message counts and the lower of their
+    /// byte limits.
     pub(crate) fn min(self, other: Self) -> Self {
         Self { messages: self.messages.min(other.messages), bytes: self.bytes.min(other.bytes) }
     }
 }
 
-/// The latest sender usage report of each shard.
+/// Each shard's latest report of how much storage its senders use.
 #[derive(Default)]
 pub(crate) struct ClusterSenderUsage(BTreeMap<ShardId, ReportEntry>);
 
@@ -80,8 +82,8 @@ impl ClusterSenderUsage {
             Some((broadcast_at, existing)) => {
                 existing != report || !report.is_empty() && now >= broadcast_at + RESEND_INTERVAL
             }
-            // This node just became leader. Broadcast even an empty report if other nodes may still
-            // have the previous leader's usage.
+            // This node just became the shard's leader. Broadcast the usage report even if it is
+            // empty, in case other nodes still have a non-empty report from the previous leader.
             None => had_usage || !report.is_empty(),
         };
         let broadcast_at = match previous.and_then(|existing| existing.broadcast_at) {
@@ -102,8 +104,8 @@ impl ClusterSenderUsage {
         self.0.values().map(|entry| entry.report.new_device_mib << 20).sum()
     }
 
-    /// Returns the senders whose cluster-wide usage has reached `min_limit`, the smallest limit of
-    /// any sender.
+    /// Returns the senders that may be over their storage quota: those whose cluster-wide usage has
+    /// reached `min_limit`. `min_limit` is the smallest quota that any sender has.
     pub(crate) fn heavy_senders(
         &mut self,
         min_limit: SenderLimit,
@@ -149,7 +151,8 @@ mod tests {
         usage.record_remote(report(1, 1, &[(7, 60), (8, 60)]), now);
         assert!(usage.record_local(&report(2, 1, &[(7, 60)]), now));
         assert_eq!(over_limit(&mut usage, now), [7]);
-        // A new leader's report replaces the shard's previous report instead of adding to it.
+        // A usage report from a shard's new leader replaces the shard's previous report. The two
+        // reports are not added together.
         usage.record_remote(report(1, 2, &[(7, 60), (8, 60)]), now);
         assert_eq!(over_limit(&mut usage, now), [7]);
         usage.record_remote(report(1, 1, &[(8, 500)]), now);
@@ -178,7 +181,8 @@ mod tests {
         );
         assert!(usage.record_local(&report(1, 1, &[]), now + RESEND_INTERVAL));
         assert!(!usage.record_local(&report(1, 1, &[]), now + 3 * RESEND_INTERVAL));
-        // A new leader broadcasts an empty report if the previous leader reported any usage.
+        // If the previous leader reported any storage usage, a new leader broadcasts its own report
+        // even though that report is empty.
         usage.record_remote(report(2, 4, &[(7, 60)]), now);
         assert!(usage.record_local(&report(2, 5, &[]), now));
         assert!(!usage.record_local(&report(2, 5, &[]), now));

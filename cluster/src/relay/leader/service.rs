@@ -1,8 +1,10 @@
-//! Dispatches requests from all nodes, including this one, for the shards that this node leads.
+//! Passes each request for a shard that this node leads to its handler. Requests come from all
+//! nodes, including this one.
 //!
-//! The service acts only under a valid leader lease ([`crate::ShardHandle::fence`]). When
-//! leadership ends, it discards all grants for the shard. Nodes detect this from a new term, a
-//! lease renewal or a notice, and resubscribe at the next leader.
+//! The service acts only under a valid leader lease ([`crate::ShardHandle::fence`]). When this node
+//! stops leading a shard, the service discards the shard's mailbox subscriptions and API key
+//! leases. Other nodes learn of that from a new Raft term, a lease renewal or a notice. They then
+//! resubscribe at the next leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,7 +43,8 @@ use crate::{
     },
 };
 
-/// Interval between checks for expired leases: 25% of the lease duration.
+/// Interval at which a leader removes the leases that other nodes did not renew. This is 25% of a
+/// lease's duration.
 const LEASE_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Assembles the leader side of the relay, and passes each request and Raft event to the part that
@@ -105,7 +108,8 @@ impl ShardService {
         tasks.spawn(Arc::clone(&self.sender_quotas).run_usage_exchange(Arc::clone(health)));
     }
 
-    /// Removes expired leases and entity watchers periodically until the future is dropped.
+    /// Periodically removes the subscription leases and entity watches that other nodes did not
+    /// renew. Runs until the future is dropped.
     async fn run_lease_sweeper(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LEASE_SWEEP_INTERVAL).await;
@@ -252,8 +256,9 @@ impl ShardObserver for ShardService {
                 Effect::Removed { mailbox, items, reason } => {
                     (mailbox, MailboxEvent::Removed { items, reason })
                 }
-                // Notify key holders in the background. An explicit revocation waits for the
-                // holders itself, but keys can also be revoked as a side effect.
+                // Notify the nodes that cache the revoked API keys, in the background. An explicit
+                // revocation request notifies those nodes itself, but other commands can also
+                // revoke keys as a side effect.
                 Effect::KeysRevoked { mailbox, key_ids } => {
                     self.key_holders.revoked_keys.push(mailbox, &key_ids);
                     continue;

@@ -28,10 +28,13 @@ use crate::{
     },
 };
 
-/// The processing state of one connection's update.
+/// The leader's progress in processing one connection's report of written and acknowledged
+/// messages.
 enum PendingUpdate {
     Done(UpdateResult),
-    /// The update's acknowledge and retain commands are queued for Raft.
+    /// The Raft commands that result from the connection's report have been proposed. One deletes
+    /// acknowledged messages, and one marks messages that only a WebSocket Pong confirmed as
+    /// retained.
     Proposed([Option<Proposal>; 2]),
 }
 
@@ -53,8 +56,11 @@ impl PendingUpdate {
     }
 }
 
-/// An update that was sent to a mailbox actor: the mailbox, the messages to retain, and a receiver
-/// for the accepted acknowledgements.
+/// A connection's report of written and acknowledged messages, after it was sent to the mailbox's
+/// actor.
+///
+/// Contains the mailbox, the messages that only a WebSocket Pong confirmed, and a receiver for the
+/// acknowledgements that the actor accepts.
 type DispatchedUpdate = Option<(
     MailboxKey,
     Vec<MessagePosition>,
@@ -170,8 +176,9 @@ impl SubscriptionHandler {
         }
         let dispatched: Vec<_> =
             entries.into_iter().map(|entry| self.dispatch_update(from, entry)).collect();
-        // The actors already process all updates concurrently. Awaiting the replies in order needs
-        // fewer wakeups than joining them.
+        // All connection reports were sent to their mailbox actors above, so the actors already
+        // work concurrently. Awaiting their replies one by one needs fewer task wakeups than
+        // joining the futures.
         let mut pending = Vec::with_capacity(dispatched.len());
         for dispatched in dispatched {
             pending.push(self.propose_update(&handle, dispatched, deadline).await);
@@ -183,7 +190,7 @@ impl SubscriptionHandler {
         Ok(RelayResponse::Updated(results))
     }
 
-    /// Sends a connection's update to its mailbox actor.
+    /// Sends a connection's report of written and acknowledged messages to the mailbox's actor.
     fn dispatch_update(&self, from: NodeId, entry: UpdateEntry) -> DispatchedUpdate {
         let UpdateEntry { session_id, generation, written, acked, retained } = entry;
         let id = SubscriptionId { node: from.0, number: session_id };
@@ -195,8 +202,9 @@ impl SubscriptionHandler {
         Some((mailbox, retained, reply_rx))
     }
 
-    /// Waits for the mailbox actor's reply, then proposes the accepted acknowledgements and the
-    /// messages to retain.
+    /// Waits until the mailbox actor has processed a connection's report. Then proposes two Raft
+    /// commands, where needed: one for the accepted acknowledgements, and one for the messages that
+    /// only a WebSocket Pong confirmed.
     async fn propose_update(
         &self,
         shard: &ShardHandle,
@@ -218,7 +226,8 @@ impl SubscriptionHandler {
         PendingUpdate::Proposed([acknowledge, retain].map(propose))
     }
 
-    /// Returns the command that retains `items` for the current `pong-retention`.
+    /// Returns the Raft command that marks the messages `items` as retained. They stay in the
+    /// mailbox for the time in the `pong-retention` setting, but are not pushed again.
     pub(super) fn retain_command(
         &self,
         mailbox: MailboxKey,
@@ -239,8 +248,9 @@ fn subscribe_result(
     shard: &ShardHandle,
     mailbox: &MailboxKey,
 ) -> Result<SubscribeResult, LeaderError> {
-    // Older nodes never get the newer result variant: the policy is `Everyone` until all nodes
-    // support sender controls.
+    // Nodes of an older release cannot decode `SubscribedAutoApproving`. They never receive it,
+    // because every device's accept policy is `Everyone` until all nodes support the feature
+    // `SenderControls`.
     let accepts =
         shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
     Ok(match accepts {

@@ -36,8 +36,8 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 8192;
 /// Maximum number of concurrent long polls per node. Long polls are cheap, so the limit is higher
 /// than for other requests.
 const MAX_LONG_POLLS: usize = 16_384;
-// All requests may go to a single peer, so they must fit within the transport's per-peer limit with
-// room to spare.
+// All of this node's requests may go to a single peer. Check that they use at most 75% of the
+// transport's limit on concurrent calls per peer.
 const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_PEER / 4 * 3);
 
 /// Selects the concurrency limit that applies to a request.
@@ -45,20 +45,22 @@ const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_P
 pub(crate) enum RequestClass {
     /// A client request that completes as soon as possible.
     Normal,
-    /// A long poll, which may wait for messages.
+    /// A client request that may wait until messages arrive (a long poll).
     LongPoll,
-    /// A request made by the node itself, such as a subscription. The router does not limit these
-    /// requests, because their callers do.
+    /// A request that the node makes on its own behalf, such as a mailbox subscription. The router
+    /// does not limit how many of these run concurrently, because their callers already do.
     Internal,
 }
 
-/// A leader's response, with the data needed to compute a lease's expiry.
+/// A response from a shard's leader, with the responding node and the time at which the request was
+/// sent. If the response grants a lease, its expiry is computed from that time.
 #[derive(Debug)]
 pub(crate) struct RoutedResponse {
     pub(crate) response: RelayResponse,
     /// The node that responded.
     pub(crate) node: NodeId,
-    /// Time at which the successful attempt was sent.
+    /// The time at which the request was sent. If the request was retried, this is the time of the
+    /// attempt that succeeded.
     pub(crate) sent_at: Instant,
 }
 
@@ -88,24 +90,27 @@ impl ShardRouter {
         }
     }
 
-    /// Returns the cluster topology, or `Unavailable` if the cluster is not yet formed.
+    /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` if
+    /// this node is not part of a cluster yet.
     pub(crate) fn topology(&self) -> Result<Arc<Topology>, RelayError> {
         self.topology.borrow().clone().ok_or(RelayError::Unavailable)
     }
 
-    /// Returns the topology, or `Unavailable` if the feature is not enabled.
+    /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` if
+    /// the cluster has not enabled `feature`.
     pub(crate) fn require_feature(&self, feature: Feature) -> Result<Arc<Topology>, RelayError> {
         Some(self.topology()?)
             .filter(|topology| topology.has_feature(feature))
             .ok_or(RelayError::Unavailable)
     }
 
-    /// Returns `true` if the cluster is formed and has enabled the feature.
+    /// Returns `true` if this node is part of a cluster and that cluster has enabled `feature`.
     pub(crate) fn has_feature(&self, feature: Feature) -> bool {
         self.require_feature(feature).is_ok()
     }
 
-    /// Waits until the topology satisfies `predicate`. Returns `None` if the node shuts down first.
+    /// Waits until the cluster's topology (its nodes, shards and settings) satisfies `predicate`.
+    /// Returns `None` if the node shuts down first.
     pub(crate) async fn wait_for_topology(
         &self,
         predicate: impl Fn(&Topology) -> bool,
@@ -248,8 +253,8 @@ impl ShardRouter {
         }
     }
 
-    /// Converts a leader's error to a routing failure, and updates the leader table from any hint
-    /// in the error.
+    /// Converts the error that a node returned to the kind of failure that decides where to retry.
+    /// If the error names another leader, records that node as the shard's leader.
     fn classify_error(&self, shard: ShardId, node: NodeId, error: LeaderError) -> RouteFailure {
         match error {
             LeaderError::NotLeader { leader: Some((leader, term)) } if leader != node => {
@@ -279,7 +284,7 @@ impl ShardRouter {
     ) -> AttemptResult {
         if node == self.local {
             return tokio::select! {
-                biased; // Prefer a response that has already arrived.
+                biased; // Use a response that has arrived, even if the leader has since changed.
                 // Box the handler's future because it is large and most requests go to other nodes.
                 response = Box::pin(self.service.handle(node, request.clone(), deadline)) => {
                     AttemptResult::Response(response)
@@ -295,7 +300,7 @@ impl ShardRouter {
             wire::encode_outgoing(request, content_bytes)
         });
         let result = tokio::select! {
-            biased; // Prefer a response that has already arrived.
+            biased; // Use a response that has arrived, even if the leader has since changed.
             result = self.peers.call(node, shard, payload.clone(), deadline) => result,
             () = self.wait_for_new_leader(shard, node) => return AttemptResult::NoResponse,
         };
@@ -323,8 +328,8 @@ impl ShardRouter {
         }
     }
 
-    /// Sleeps for `backoff` with jitter. Returns early if a leader other than `current` becomes
-    /// known.
+    /// Sleeps for about `backoff`, with random jitter. Returns early if this node learns that a
+    /// node other than `current` leads the shard.
     async fn backoff(&self, shard: ShardId, current: Option<NodeId>, backoff: std::time::Duration) {
         let permille = 500 + u32::try_from(self.env.random_u64() % 1000).unwrap_or(0);
         let jittered = backoff * permille / 1000;
@@ -338,7 +343,8 @@ impl ShardRouter {
             }
             std::future::pending().await
         };
-        // Both a timeout and a leader change end the backoff.
+        // Ignore the result: the request is retried whether the delay has passed or a new leader
+        // was found.
         let _ = tokio::time::timeout(jittered, leader_changed).await;
     }
 
@@ -347,7 +353,8 @@ impl ShardRouter {
     }
 }
 
-/// A concurrency permit for one request. Decrements the in-flight gauge when dropped.
+/// A permit that counts one request against the node's limit on concurrent requests. Dropping the
+/// permit decrements the gauge of in-flight requests.
 struct Permit<'a> {
     _permit: SemaphorePermit<'a>,
 }

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use heliograph_transport::NodeId;
 
-/// Maximum number of leader hints followed before trying other replicas. Prevents a loop between
-/// two nodes that redirect to each other.
+/// Maximum number of redirects to another leader that a request follows before it tries the shard's
+/// other replicas. Prevents a loop between two nodes that redirect to each other.
 const MAX_REDIRECTS: u32 = 2;
-/// Delay after the first round in which every replica failed.
+/// Delay before retrying a request after it has failed on every replica of the shard for the first
+/// time.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum delay between rounds of retries. Failover takes about 300 ms, and a shorter delay would
 /// flood the replicas during an election.
 const MAX_BACKOFF: Duration = Duration::from_millis(320);
 
-/// The next action in routing a request.
+/// The next action in the search for a shard leader that accepts a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteStep {
     /// Send the request to this node.
@@ -33,22 +34,24 @@ pub(crate) enum RouteFailure {
     Unreachable,
 }
 
-/// The retry state of one request: which replica to try next and how long to back off.
+/// The retry state of one request to a shard's leader: which replica to try next, and how long to
+/// wait between rounds of attempts.
 #[derive(Debug)]
 pub(crate) struct RoutePlan {
     replicas: Vec<NodeId>,
     hint: Option<NodeId>,
     redirects: u32,
-    /// Number of replicas tried since the last backoff.
+    /// Number of replicas to which the request was sent since the last backoff delay.
     tried: usize,
-    /// Index of the next replica to try, modulo the number of replicas.
+    /// Selects the replica to which the request is sent next: its index in `replicas` is this value
+    /// modulo the number of replicas.
     next_index: usize,
     backoffs: u32,
 }
 
 impl RoutePlan {
-    /// Creates a plan that tries `leader` first and then `replicas` in order. The preferred leader
-    /// comes first in `replicas`.
+    /// Creates the retry plan for one request. The plan tries the known `leader` first, and then
+    /// `replicas` in order. `replicas` starts with the shard's preferred leader.
     pub(crate) fn new(replicas: Vec<NodeId>, leader: Option<NodeId>) -> Self {
         Self { replicas, hint: leader, redirects: 0, tried: 0, next_index: 0, backoffs: 0 }
     }
@@ -80,8 +83,9 @@ impl RoutePlan {
         leader: Option<NodeId>,
     ) {
         match failure {
-            // A different leader is now known, so try it next. Iterating over the replicas could
-            // try a dead preferred leader first and block until its connection times out.
+            // The node is unreachable, but a different leader is now known, so try that leader
+            // next. Trying the replicas in order could start with a node that is down, and block
+            // until the connection times out.
             RouteFailure::Unreachable if leader.is_some_and(|leader| leader != node) => {
                 self.hint = leader
             }
@@ -91,14 +95,15 @@ impl RoutePlan {
                 self.redirects += 1;
                 self.hint = Some(leader);
             }
-            // The other replicas would only redirect to this leader, so back off instead of trying
-            // them.
+            // The leader cannot serve requests yet, and the other replicas would only redirect to
+            // it. Mark all replicas as tried, so that the next step is a backoff.
             RouteFailure::NotReady => self.tried = self.replicas.len(),
             RouteFailure::NotLeader(_) | RouteFailure::Unreachable => {}
         }
     }
 
-    /// Records a leader that became known during a backoff.
+    /// Records a shard leader that became known while the request waited for its retry, so that the
+    /// request is sent there next.
     pub(crate) fn on_leader_hint(&mut self, leader: Option<NodeId>) {
         if leader.is_some() {
             self.hint = leader;
@@ -148,8 +153,8 @@ mod tests {
         assert_eq!(plan.next_step(Some(A)), RouteStep::Try(A));
         plan.on_failure(A, RouteFailure::Unreachable, Some(C));
         assert_eq!(plan.next_step(Some(C)), RouteStep::Try(C));
-        // The new leader is unreachable too and no other leader is known, so the replicas are tried
-        // in order.
+        // The new leader C is also unreachable, and no other leader is known. The plan must now try
+        // the replicas in order, starting with A.
         plan.on_failure(C, RouteFailure::Unreachable, Some(C));
         assert_eq!(plan.next_step(Some(C)), RouteStep::Try(A));
     }

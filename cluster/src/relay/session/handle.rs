@@ -64,8 +64,8 @@ impl SessionHandle {
             message,
             deadline
         ));
-        // Poll the send once while holding the lock, because the first poll fixes the message's
-        // place in the order.
+        // Poll the send future once while holding the contact lock, because the first poll
+        // determines the message's position in the connection's send order.
         let first_poll = poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await;
         drop(guard);
         match first_poll {
@@ -121,8 +121,9 @@ impl Session for SessionHandle {
             }
             let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
             let trace = self.manager.tracer.trace_send(&message);
-            // Once the contact lock exists, earlier sends may be waiting for it. All later sends
-            // must use the lock to stay in order.
+            // If this connection has ever used `contact_lock`, earlier sends may still be waiting
+            // for that lock. All later sends must then take the lock too, so that they do not
+            // overtake those sends.
             let result = match auto_approves || self.contact_lock.get().is_some() {
                 // Box this rarely used future so that it does not enlarge the future of every send.
                 true => {
@@ -152,8 +153,8 @@ impl Drop for SessionHandle {
     }
 }
 
-/// The session of a connection that was closed immediately. It receives nothing, but the client can
-/// still send messages until it disconnects.
+/// The session of a connection that the cluster asked to close as soon as it connected. The session
+/// receives no messages, but the client can still send messages until it disconnects.
 pub(crate) struct RejectedSession {
     router: Arc<ShardRouter>,
     large_content: Arc<LargeContent>,
@@ -161,7 +162,8 @@ pub(crate) struct RejectedSession {
 }
 
 impl RejectedSession {
-    /// Creates a rejected session. `seed` must be random.
+    /// Creates the session for a connection that must close immediately. `seed` must be random,
+    /// because it determines the sequence numbers of the messages that the connection sends.
     pub(crate) fn new(
         router: &Arc<ShardRouter>,
         large_content: &Arc<LargeContent>,

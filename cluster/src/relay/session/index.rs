@@ -57,7 +57,7 @@ impl SessionIndex {
         ids.filter_map(|(_, session_id)| index.by_id.get(session_id).cloned()).collect()
     }
 
-    /// Ends a session and sends a close notification to its connection.
+    /// Ends a client's session, and asks its connection to close for the given `reason`.
     pub(super) fn close(&self, entry: &Arc<SessionEntry>, reason: CloseReason) {
         if reason == CloseReason::KeyRevoked {
             entry.is_revoked.store(true, Ordering::Relaxed);
@@ -88,7 +88,8 @@ impl SessionIndex {
         let pending_closes = std::mem::take(&mut *self.pending_closes.lock());
         let mut remaining = Vec::new();
         for (entry, reason) in pending_closes {
-            // If this is the only reference to the session, its connection has already closed.
+            // If `entry` is the only remaining reference to the session, the connection has already
+            // closed and needs no close notification.
             let is_disconnected = Arc::strong_count(&entry) == 1;
             if !is_disconnected && entry.sink.push(Push::Close(reason)).is_err() {
                 remaining.push((entry, reason));
@@ -97,8 +98,8 @@ impl SessionIndex {
         self.pending_closes.lock().append(&mut remaining);
     }
 
-    /// Pushes an ephemeral frame to a device's local connections. Returns `true` if the device has
-    /// any.
+    /// Pushes a frame of live data, such as call audio, to a device's connections on this node.
+    /// Returns `true` if the device has any connections here.
     pub(crate) fn push_ephemeral(&self, mailbox: &MailboxKey, payload: &Bytes) -> bool {
         let entries = self.sessions_for_mailbox(mailbox);
         for entry in &entries {

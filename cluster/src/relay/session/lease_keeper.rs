@@ -1,5 +1,5 @@
-//! Renews the leases that cover this node's subscriptions and cached API keys, and resubscribes
-//! sessions when a lease is lost.
+//! Renews the leases from shard leaders that keep this node's mailbox subscriptions and cached API
+//! keys valid. If a lease is lost, subscribes the affected sessions again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +25,12 @@ use crate::{
     },
 };
 
-/// Interval between lease renewals: about 3 renewals per lease duration.
+/// Interval at which this node renews its leases with shard leaders. A lease is renewed about 3
+/// times within its duration.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Drives the [`HeldLeases`] of this node.
+/// Renews the leases that this node holds from shard leaders ([`HeldLeases`]), and resubscribes
+/// sessions whose lease is lost.
 pub(crate) struct LeaseKeeper {
     router: Arc<ShardRouter>,
     tasks: Tasks,
@@ -49,7 +51,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Returns the sessions of a shard. Calls `on_created` if the shard had no sessions before.
+    /// Returns the set of this node's client sessions whose mailboxes are on `shard`. Calls
+    /// `on_created` if that set had to be created.
     pub(super) fn shard_sessions(
         &self,
         shard: ShardId,
@@ -67,8 +70,8 @@ impl LeaseKeeper {
         Arc::clone(sessions)
     }
 
-    /// Records a leader's grant and resubscribes the sessions that it invalidates. Returns `false`
-    /// if the grant is stale.
+    /// Records a lease that the shard's leader has granted, and resubscribes the sessions whose
+    /// earlier lease is now invalid. Returns `false` if `grant` is outdated.
     pub(crate) fn on_granted(&self, shard: ShardId, grant: Grant, sent_at: Instant) -> bool {
         let invalidated = self.leases.lock().on_granted(shard, grant, sent_at);
         let Some(invalidated) = invalidated else { return false };
@@ -83,12 +86,14 @@ impl LeaseKeeper {
         true
     }
 
-    /// Returns `true` if the grant's lease and term are still valid for the shard.
+    /// Returns `true` if this node still holds the lease in `grant` for the shard: the lease has
+    /// not expired, and the shard's Raft term is unchanged.
     pub(crate) fn is_grant_valid(&self, shard: ShardId, grant: Grant) -> bool {
         self.leases.lock().is_valid(shard, grant, Instant::now())
     }
 
-    /// Invalidates the grants from a lost peer and resubscribes the affected sessions.
+    /// Called when the connection to `node` is lost. Discards the lease that `node` granted as a
+    /// shard leader, and resubscribes the affected sessions.
     pub(crate) fn on_peer_lost(&self, node: NodeId) {
         let invalidated = self.leases.lock().on_node_lost(node);
         self.detach(invalidated);

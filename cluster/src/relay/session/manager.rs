@@ -89,8 +89,8 @@ impl SessionManager {
             contacts: ContactCache::default(),
             pusher: Arc::new(pusher),
             flush_acks: TaskTracker::new(),
-            // Derive session ids from the boot id, so that a restarted process does not reuse
-            // earlier ids.
+            // Derive session ids from the boot id, which is random for each process start. A
+            // restarted process then does not reuse earlier session ids.
             next_id: AtomicU64::new(boot_id << 32),
         }
     }
@@ -212,8 +212,8 @@ impl SessionManager {
             for positions in positions.chunks(MAX_ACK_ITEMS) {
                 let items = positions.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
                 let request = RelayRequest::Acknowledge { mailbox, items: items.collect() };
-                // If the request fails, the messages are redelivered, as after any lost
-                // acknowledgement.
+                // Ignore errors. If this acknowledgement is lost, the messages are only delivered
+                // to the device again.
                 let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
             for items in retained.chunks(MAX_ACK_ITEMS) {

@@ -26,7 +26,7 @@ use crate::{
 
 struct State {
     sequencer: SendSequencer,
-    /// Wakers of the sends that wait for an earlier message, keyed by send id.
+    /// Wakers of the `send` calls that wait for an earlier message, keyed by the id of each call.
     wakers: BTreeMap<u64, Waker>,
 }
 
@@ -34,13 +34,14 @@ struct State {
 pub(crate) struct OrderedSender(Mutex<State>);
 
 impl OrderedSender {
-    /// Creates the sender for a new connection. `seed` must be random.
+    /// Creates the ordered message sender for a new connection. `seed` must be random, so that
+    /// different connections use different sequence numbers.
     pub(crate) fn new(seed: u64) -> Self {
         Self(Mutex::new(State { sequencer: SendSequencer::new(seed), wakers: BTreeMap::new() }))
     }
 
-    /// Returns `true` if the connection has too many abandoned messages and must be closed. See
-    /// [`SendSequencer::is_over_limit`].
+    /// Returns `true` if the connection must be closed, because too many of its sends ended without
+    /// learning whether the message was stored. See [`SendSequencer::is_over_limit`].
     pub(crate) fn is_over_limit(&self) -> bool {
         self.0.lock().sequencer.is_over_limit()
     }
@@ -59,8 +60,9 @@ impl OrderedSender {
         let id = self.0.lock().sequencer.push(&enqueue);
         let mut in_flight = InFlightSend::new(self, id, enqueue, content);
         loop {
-            // On timeout, a message that was already sent is kept as abandoned, and a later send
-            // resolves it.
+            // If this call times out after its message was sent, it is unknown whether the shard
+            // stored the message. The message is then kept, and a later `send` call sends it again
+            // to find out.
             let step = timeout_at(deadline, poll_fn(|cx| self.poll_step(id, cx))).await;
             match step.map_err(|_| RelayError::Unavailable)? {
                 SendStep::Send(after) => {
@@ -73,8 +75,9 @@ impl OrderedSender {
                 SendStep::Resolve(id, abandoned) => {
                     let mut abandoned = InFlightSend::new(self, id, *abandoned, None);
                     abandoned.is_retry = true;
-                    // The abandoned message's caller is gone, so any definite outcome is
-                    // sufficient.
+                    // Resend an earlier message whose outcome is unknown. Its caller no longer
+                    // waits for the result, so it does not matter whether the shard accepts or
+                    // rejects the message, as long as the outcome is known.
                     let result =
                         Box::pin(abandoned.attempt(router, large_content, None, deadline)).await;
                     if let Some(Err(error)) = result
@@ -99,7 +102,8 @@ impl OrderedSender {
         }
     }
 
-    /// Applies a sequencer event for send `id`, then wakes the sends that became ready, in order.
+    /// Applies `event` to the sequencer on behalf of the `send` call `id`. Then wakes, in order,
+    /// the `send` calls that can now continue.
     fn update(&self, id: u64, event: impl FnOnce(&mut SendSequencer) -> Vec<u64>) {
         let ready: Vec<_> = {
             let State { sequencer, wakers } = &mut *self.0.lock();
@@ -110,12 +114,13 @@ impl OrderedSender {
     }
 }
 
-/// A message whose outcome is not yet known. If dropped, the message is marked as abandoned, and a
-/// later send resolves it.
+/// A message that is being sent, and that the shard has not yet accepted or rejected. If this value
+/// is dropped, the message is marked as abandoned. A later `send` call then sends it again to learn
+/// its outcome.
 struct InFlightSend<'a> {
     sender: &'a OrderedSender,
     id: u64,
-    /// Whether the message was already sent at least once.
+    /// Whether the message was already sent to the shard's leader at least once.
     is_retry: bool,
     /// The `Enqueue` request, or `None` once the outcome is known.
     request: Option<RelayRequest>,
@@ -134,8 +139,9 @@ impl<'a> InFlightSend<'a> {
         Self { sender, id, is_retry: false, request, content }
     }
 
-    /// Sends the message to its shard once. Returns `None` if the message must be retried because
-    /// it was out of order or its upload was rejected.
+    /// Makes one attempt to send the message to its shard. Returns `None` if the message must be
+    /// sent again, because it arrived before its predecessor or the shard rejected its uploaded
+    /// content.
     async fn attempt(
         &mut self,
         router: &ShardRouter,
@@ -149,8 +155,8 @@ impl<'a> InFlightSend<'a> {
             None => Ok(()),
         };
         if let Err(error) = uploaded {
-            // The message is definitely not stored: it was either never sent or rejected by the
-            // shard.
+            // The upload of the message's content failed, so the message is definitely not stored.
+            // Either it was never sent to the shard, or the shard rejected the earlier attempt.
             self.complete();
             return Some(Err(error));
         }
@@ -177,8 +183,9 @@ impl<'a> InFlightSend<'a> {
                 self.complete();
                 Some(Err(RelayError::Overloaded))
             }
-            // An earlier attempt may still be applied, so report an unknown outcome instead of a
-            // rejection.
+            // This retry was rejected as overloaded, but an earlier attempt may still store the
+            // message. Return `Unavailable` (outcome unknown), because `Overloaded` would promise
+            // that nothing was stored.
             Err(RelayError::Overloaded) => Some(Err(RelayError::Unavailable)),
             Err(error) => Some(Err(error)),
         }
@@ -194,7 +201,8 @@ impl Drop for InFlightSend<'_> {
     fn drop(&mut self) {
         let Some(RelayRequest::Enqueue(enqueue)) = self.request.take() else { return };
         if self.content.is_some() && enqueue.blob.is_none() {
-            // The shard cannot have stored a message whose content was not uploaded.
+            // The message's large content was not uploaded, so the shard cannot have stored the
+            // message. Its outcome is therefore known, and it need not be sent again.
             self.complete();
         } else {
             self.sender

@@ -76,8 +76,9 @@ impl Pusher {
             {
                 Ok(Some(loaded)) => Arc::new(loaded),
                 Ok(None) => {
-                    // The message was removed during the fetch. Mark it as written to free its
-                    // window space.
+                    // The message was removed from the mailbox while its content was being fetched.
+                    // Mark it as written, so that it no longer counts against the connection's flow
+                    // control limit.
                     entry.on_written(&[(messages[index].priority, messages[index].seq)]);
                     continue;
                 }
@@ -99,7 +100,8 @@ fn needs_blob_fetch(push: &Push) -> bool {
 /// Handles a push that the connection rejected. If the connection supports backpressure, that push
 /// and all queued pushes are redelivered later.
 fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
-    // No push can be queued concurrently, because deliveries hold the same session lock.
+    // Empty the push queue while holding the session lock. Deliveries hold the same lock, so no new
+    // push can be queued in the meantime.
     let can_redeliver = entry.with_state(|state| {
         let queue = entry.push_queue.lock().as_mut().map(std::mem::take).unwrap_or_default();
         std::iter::once(push).chain(queue).all(|push| entry.on_push_rejected(state, &push).is_ok())

@@ -1,11 +1,13 @@
-//! Orders the messages that one connection sends. This module does no I/O.
+//! Keeps the messages that one connection sends in order. This module does no I/O.
 //!
 //! Messages with the same mailbox and priority are accepted in the order in which they were
-//! submitted. They are pipelined: each message references its predecessor, and the shard accepts it
-//! only after that predecessor (see [`crate::machine::SendOrder`]).
+//! submitted. A message is sent without waiting for the response to the previous message. Instead,
+//! each message names its predecessor, and the shard accepts it only after that predecessor (see
+//! [`crate::machine::SendOrder`]).
 //!
-//! A message that is rejected as out of order is resent after its predecessor. A message with an
-//! unknown outcome is resolved before any later message is sent.
+//! If the shard rejects a message as out of order, the message is sent again after its predecessor.
+//! If a caller stops waiting before the shard responds, its message is *abandoned*. An abandoned
+//! message is sent again to learn its outcome, before any later message is sent.
 
 use std::collections::VecDeque;
 
@@ -14,52 +16,61 @@ use crate::{
     model::{MailboxKey, Priority},
 };
 
-/// Maximum total size of abandoned messages per connection, including overhead. 1 MiB matches the
-/// amount that is pushed ahead to a connection.
+/// Maximum total size, per connection, of the messages that are kept because their send ended
+/// without a known outcome. The size includes memory overhead. 1 MiB equals the amount of data that
+/// may wait to be written to a connection.
 const MAX_ABANDONED_BYTES: usize = 1024 * 1024;
 /// Approximate memory used by a message in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 
-/// The scope of ordering: messages with the same mailbox and priority keep their order.
+/// A mailbox and a priority. Messages keep their send order only relative to other messages with
+/// the same mailbox and priority.
 type OrderKey = (MailboxKey, Priority);
 
 #[derive(Debug)]
 enum Stage {
-    /// The message is sent or ready to send. `after` identifies its predecessor.
+    /// The message has been sent to the shard or is ready to be sent. `after` identifies the
+    /// previous message, which the shard must accept first.
     InFlight { after: Option<(u128, u16)> },
-    /// The message waits for earlier messages before it can be sent.
+    /// The message cannot be sent to the shard yet, because earlier messages of the connection must
+    /// be sent or completed first.
     Waiting,
-    /// The caller gave up, and the shard may or may not have stored the message. Holds `None` while
-    /// another send is resolving the message.
+    /// The caller stopped waiting for a response, so it is unknown whether the shard stored the
+    /// message. Holds the message, or `None` while a later `send` call is sending it again to find
+    /// out.
     Abandoned(Option<Box<Enqueue>>),
 }
 
 #[derive(Debug)]
 struct PendingSend {
-    /// Send id, which increases in submission order.
+    /// Identifies the `send` call. Ids increase in the order in which the messages were submitted.
     id: u64,
     key: OrderKey,
     fingerprint: u128,
-    /// Logical time of the message's last send, or 0 if it was never sent.
+    /// The value of the sequencer's counter when the message was last sent to the shard, or 0 if it
+    /// was never sent.
     sent_at: u64,
     stage: Stage,
 }
 
 impl PendingSend {
-    /// Returns the token by which a later message references this message as its predecessor.
+    /// Returns the hash and sequence number by which a later message names this message as its
+    /// predecessor.
     fn token(&self) -> (u128, u16) {
         (self.fingerprint, sequence_number(self.id))
     }
 }
 
-/// The next action for the task that sends a message.
+/// The next action for a task that is sending a message to a shard in order.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SendStep {
-    /// Send the message, referencing this predecessor if there is one.
+    /// Send the message to the shard now. The value identifies the previous message, which the
+    /// shard must accept first, if there is one.
     Send(Option<(u128, u16)>),
-    /// First resend this earlier, abandoned message to determine its outcome.
+    /// First send this earlier message again, to learn whether the shard stored it. Its original
+    /// caller stopped waiting before the shard responded.
     Resolve(u64, Box<Enqueue>),
-    /// Wait until earlier messages have made progress.
+    /// Do not send the message yet. Wait until earlier messages have been sent or completed.
     Wait,
 }
 
@@ -67,19 +78,21 @@ pub(crate) enum SendStep {
 #[derive(Debug)]
 pub(crate) struct SendSequencer {
     items: VecDeque<PendingSend>,
-    /// Logical clock that provides send ids and `sent_at` values.
+    /// A counter that provides the ids of `send` calls. It also records the order in which messages
+    /// are sent, in `sent_at`.
     counter: u64,
     abandoned_bytes: usize,
 }
 
 impl SendSequencer {
-    /// Creates a sequencer. `seed` must be random, so that different connections use different
-    /// sequence numbers.
+    /// Creates the sequencer that orders one connection's outgoing messages. `seed` must be random,
+    /// so that different connections use different sequence numbers.
     pub(crate) fn new(seed: u64) -> Self {
         Self { items: VecDeque::new(), counter: seed >> 1, abandoned_bytes: 0 }
     }
 
-    /// Adds a message and returns its send id.
+    /// Adds a message to the end of the connection's send order. Returns the id by which the other
+    /// methods refer to this message.
     pub(crate) fn push(&mut self, enqueue: &Enqueue) -> u64 {
         let key = (enqueue.mailbox, enqueue.priority);
         let previous = self.items.iter().rev().find(|item| item.key == key);
@@ -102,7 +115,7 @@ impl SendSequencer {
         id
     }
 
-    /// Returns the next action for send `id`.
+    /// Returns the next action for the task that is sending the message `id`.
     pub(crate) fn next_step(&mut self, id: u64) -> SendStep {
         let index = self.index_of(id);
         if let Stage::InFlight { after } = self.items[index].stage {
@@ -114,7 +127,8 @@ impl SendSequencer {
         let (first_id, Stage::Abandoned(abandoned)) = (first.id, &mut first.stage) else {
             return SendStep::Wait;
         };
-        // Only the first waiting send resolves an abandoned message. Later sends keep waiting.
+        // An earlier message has an unknown outcome and must be sent again. Only the task of the
+        // first waiting message does that. The tasks of later messages keep waiting.
         if !previous.all(|item| matches!(item.stage, Stage::Abandoned(_))) {
             return SendStep::Wait;
         }
@@ -123,26 +137,29 @@ impl SendSequencer {
         SendStep::Resolve(first_id, enqueue)
     }
 
-    /// Records that the shard rejected a message as out of order. Returns the ids of the sends that
-    /// are now ready.
+    /// Records that the shard rejected a message because its predecessor had not arrived. Returns
+    /// the ids of the waiting messages whose tasks can now continue.
     pub(crate) fn on_out_of_order(&mut self, id: u64) -> Vec<u64> {
         let index = self.index_of(id);
         self.items[index].stage = Stage::Waiting;
         self.release_ready(self.items[index].key)
     }
 
-    /// Removes a message whose outcome is known. Returns the ids of the sends that are now ready.
+    /// Removes a message that is now known to be stored or rejected. Returns the ids of the waiting
+    /// messages whose tasks can now continue.
     pub(crate) fn on_completed(&mut self, id: u64) -> Vec<u64> {
         let index = self.index_of(id);
         let item = self.items.remove(index).expect("index_of returns a valid index");
         if self.items.is_empty() {
-            // Free the queue's allocation, so that idle connections use less memory.
+            // No messages are being sent. Free the memory of the empty queue, so that idle
+            // connections use less memory.
             self.items = VecDeque::new();
         }
         self.release_ready(item.key)
     }
 
-    /// Records that a message's caller gave up. Returns the ids of the sends that are now ready.
+    /// Records that the caller stopped waiting for the shard's response to a message. Returns the
+    /// ids of the waiting messages whose tasks can now continue.
     pub(crate) fn on_abandoned(&mut self, id: u64, enqueue: Box<Enqueue>) -> Vec<u64> {
         let index = self.index_of(id);
         if self.items[index].sent_at == 0 {
@@ -153,23 +170,27 @@ impl SendSequencer {
         self.release_ready(self.items[index].key)
     }
 
-    /// Returns `true` if abandoned messages exceed the size limit. The connection must then close,
-    /// which ends its ordering guarantee.
+    /// Returns `true` if the messages that are kept because their outcome is unknown exceed
+    /// `MAX_ABANDONED_BYTES`. The connection must then close. After that, their order no longer
+    /// needs to be guaranteed.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.abandoned_bytes > MAX_ABANDONED_BYTES
     }
 
-    /// Releases the waiting sends for `key` whose predecessor has completed or was sent more
-    /// recently.
+    /// Marks waiting messages with the mailbox and priority `key` as ready to send. A message is
+    /// ready if its predecessor has completed, or if its predecessor was sent more recently than
+    /// the message itself.
     ///
-    /// Returns their ids. The caller must wake the sends in that order to preserve message order.
+    /// Returns the ids of the ready messages. The caller must wake their tasks in that order to
+    /// preserve the message order.
     fn release_ready(&mut self, key: OrderKey) -> Vec<u64> {
         let mut previous: Option<(u64, (u128, u16))> = None;
         let mut is_behind_abandoned = false;
         let mut ready = Vec::new();
         for item in self.items.iter_mut().filter(|item| item.key == key) {
             match item.stage {
-                // The first waiting send resolves the abandoned messages in front of it.
+                // The queue starts with messages whose outcome is unknown. Wake the task of the
+                // first waiting message, which sends them again.
                 Stage::Abandoned(_) if previous.is_none() => {
                     is_behind_abandoned = true;
                     continue;
@@ -204,7 +225,8 @@ impl SendSequencer {
     }
 }
 
-/// Converts a send id to the nonzero sequence number that is sent to the shard.
+/// Converts the id of an outgoing message to the nonzero 16-bit sequence number that is sent to the
+/// shard.
 pub(crate) fn sequence_number(id: u64) -> u16 {
     u16::try_from(id % u64::from(u16::MAX)).expect("a remainder modulo u16::MAX fits in u16") + 1
 }
@@ -219,12 +241,14 @@ mod tests {
         message(mailbox, "sender", id, id)
     }
 
-    /// Returns the token by which a later message references this message.
+    /// Returns the hash and sequence number by which a later message names this message as its
+    /// predecessor.
     fn token(id: u64, enqueue: &Enqueue) -> Option<(u128, u16)> {
         Some((enqueue.fingerprint, sequence_number(id)))
     }
 
-    /// Adds messages for mailbox 1 to the sequencer.
+    /// Adds one message for each id in `ids` to the sequencer. All messages are for the same
+    /// mailbox.
     fn push_all(sequencer: &mut SendSequencer, ids: &[&str]) -> Vec<(u64, Enqueue)> {
         ids.iter().map(|id| (sequencer.push(&message_to(1, id)), message_to(1, id))).collect()
     }
@@ -251,7 +275,8 @@ mod tests {
     fn out_of_order_messages_are_resent_after_predecessor_completes() {
         let mut sequencer = SendSequencer::new(0);
         let sent = push_all(&mut sequencer, &["a", "b", "c", "d"]);
-        // Message `a` is still in flight.
+        // The shard rejects `c` and `b` as out of order. Both must wait, because message `a` has
+        // not completed yet.
         for (id, _) in [&sent[2], &sent[1]] {
             assert!(sequencer.on_out_of_order(*id).is_empty());
             assert_eq!(sequencer.next_step(*id), SendStep::Wait);
@@ -265,8 +290,8 @@ mod tests {
         );
         assert_eq!(sequencer.next_step(sent[1].0), SendStep::Send(None));
         assert_eq!(sequencer.next_step(sent[2].0), SendStep::Send(token(sent[1].0, &sent[1].1)));
-        // The rejection of `d` arrives after its predecessor was resent, so `d` is ready
-        // immediately.
+        // The shard's rejection of message `d` arrives after its predecessor `c` was sent again, so
+        // `d` can be sent again immediately.
         assert_eq!(sequencer.on_out_of_order(sent[3].0), [sent[3].0]);
         assert_eq!(sequencer.next_step(sent[3].0), SendStep::Send(token(sent[2].0, &sent[2].1)));
     }
@@ -278,7 +303,8 @@ mod tests {
         sequencer.on_out_of_order(sent[1].0);
         let next = sequencer.push(&message_to(1, "c"));
         assert_eq!(sequencer.next_step(next), SendStep::Wait);
-        // Message `c` was never sent, so abandoning it leaves nothing to resolve.
+        // Message `c` was never sent to the shard. If its caller stops waiting, it is known not to
+        // be stored and need not be sent later.
         assert!(sequencer.on_abandoned(next, Box::new(message_to(1, "c"))).is_empty());
         assert_eq!(sequencer.on_completed(sent[0].0), [sent[1].0]);
         assert!(sequencer.on_completed(sent[1].0).is_empty());
@@ -296,7 +322,8 @@ mod tests {
         assert_eq!(
             sequencer.next_step(next[1].0),
             SendStep::Wait,
-            "only the first waiting send should resolve abandoned messages"
+            "only the first waiting send should resend the earlier messages whose outcome is \
+             unknown"
         );
         assert_eq!(
             sequencer.next_step(next[0].0),
@@ -307,7 +334,8 @@ mod tests {
             SendStep::Wait,
             "an abandoned message should not be resolved twice at once"
         );
-        // The resolving send gives up too, and the next send takes over.
+        // The task that was resending message `a` also stops waiting. The task of the next message
+        // must then resend `a`.
         assert_eq!(sequencer.on_abandoned(sent[0].0, Box::new(sent[0].1.clone())), [next[0].0]);
         assert_eq!(sequencer.on_abandoned(next[0].0, Box::new(next[0].1.clone())), [next[1].0]);
         assert_eq!(

@@ -1,6 +1,7 @@
-//! This node's sessions on one shard, and the work that each session has for the shard's leader.
+//! This node's client sessions whose mailboxes are on one shard.
 //!
-//! [`super::shard_subscriber`] sends that work to the leader.
+//! Tracks which sessions must subscribe at the shard's leader, and which have written or
+//! acknowledged messages to report. [`super::shard_subscriber`] sends those requests to the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -31,17 +32,19 @@ const MAX_SUBSCRIBE_BATCH: usize = 256;
 /// Maximum number of tracked messages in one subscribe request. At about 12 bytes each, they take
 /// 400 KiB.
 const MAX_MESSAGES_PER_SUBSCRIBE: usize = 32_768;
-/// Maximum number of sessions in one update request.
+/// Maximum number of sessions whose written and acknowledged messages are reported to the leader in
+/// one request.
 const MAX_UPDATE_BATCH: usize = 1024;
-/// Maximum number of concurrent update requests per shard. Each acknowledgement waits for a Raft
-/// commit, so several updates must overlap.
+/// Maximum number of concurrent requests per shard that report written and acknowledged messages.
+/// Each request with acknowledgements waits for a Raft commit, so several requests must overlap.
 const MAX_UPDATES_IN_FLIGHT: usize = 8;
 /// Maximum number of closed sessions waiting to be reported to the leader. Sized for all of a
 /// node's sessions.
 const MAX_CLOSED_SESSIONS: usize = 65_536;
 /// Delay before a failed subscribe request is retried.
 pub(super) const RESUBSCRIBE_BACKOFF: Duration = Duration::from_millis(50);
-/// Delay before an unconfirmed acknowledgement is resent.
+/// Delay before a message acknowledgement is sent to the leader again, if the leader could not
+/// confirm that it was committed.
 const ACK_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent blob fetches for one shard's sessions.
 const MAX_CONCURRENT_FETCHES: usize = 4;
@@ -96,7 +99,8 @@ impl SessionEntry {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Frees the flow control window for messages that were written to the client or skipped.
+    /// Records that messages were written to the client or skipped, so that they no longer count
+    /// against the connection's flow control limit.
     pub(crate) fn on_written(&self, items: &[MessagePosition]) {
         if self.with_state(|state| state.written(items)) {
             self.shard_sessions.mark_dirty(self.id);
@@ -118,8 +122,8 @@ impl SessionEntry {
         self.with_state(|state| state.generation())
     }
 
-    /// Returns a partial subscribe entry. `SessionState::subscribe` fills in the generation and the
-    /// message lists.
+    /// Returns this session's entry for a subscribe request, with some fields left empty.
+    /// `SessionState::subscribe` fills in `generation` and the lists of messages.
     pub(crate) fn subscribe_entry(&self) -> SubscribeEntry {
         SubscribeEntry {
             session_id: self.id,
@@ -138,9 +142,11 @@ impl SessionEntry {
 #[derive(Default)]
 struct State {
     sessions: BTreeMap<u64, Arc<SessionEntry>>,
-    /// Sessions that must be subscribed or resubscribed.
+    /// Ids of the sessions that have no valid subscription, and must subscribe to their mailbox at
+    /// the shard's leader.
     detached: BTreeSet<u64>,
-    /// Sessions with writes or acknowledgements to report to the leader.
+    /// Ids of the sessions that have written or acknowledged messages to report to the shard's
+    /// leader.
     dirty: BTreeSet<u64>,
     /// Closed sessions that have not yet been reported to the leader.
     closed: BTreeSet<u64>,
@@ -160,16 +166,18 @@ impl State {
     }
 }
 
-/// The contents of one update request.
+/// The contents of one request that reports written messages, acknowledged messages and closed
+/// sessions to a shard's leader.
 pub(super) struct UpdateBatch {
-    /// The grant under which the sessions are subscribed.
+    /// The leader's lease under which the sessions in this request are subscribed.
     pub(super) grant: Grant,
     pub(super) updates: Vec<(Arc<SessionEntry>, UpdateEntry)>,
     /// Ids of the sessions that have closed.
     pub(super) closed: Vec<u64>,
 }
 
-/// Tracks which of a shard's sessions must subscribe or have an update to send.
+/// This node's client sessions on one shard. Tracks which sessions must subscribe at the leader,
+/// and which have written or acknowledged messages to report.
 pub(crate) struct ShardSessions {
     pub(crate) shard: ShardId,
     state: Mutex<State>,
@@ -185,7 +193,7 @@ impl ShardSessions {
         Self { shard, state: Mutex::default(), wake: Notify::new(), fetch_permits }
     }
 
-    /// Adds a session and schedules its subscription.
+    /// Adds a client session, and schedules a request that subscribes it to its mailbox.
     pub(crate) fn add(&self, session: Arc<SessionEntry>) {
         let mut state = self.state.lock();
         state.detached.insert(session.id);
@@ -203,21 +211,24 @@ impl ShardSessions {
         state.detached.remove(&session_id);
         state.closed.insert(session_id);
         if state.closed.len() > MAX_CLOSED_SESSIONS {
-            // Dropping a report is safe. The leader detects the closed session on its next delivery
-            // or when the lease ends.
+            // Too many closed sessions are waiting to be reported, so forget one. This is safe: the
+            // leader also detects a closed session when it next sends messages to that session, or
+            // when this node's lease ends.
             state.closed.pop_first();
         }
         drop(state);
         self.wake.notify_one();
     }
 
-    /// Marks a session as having an update for the leader.
+    /// Marks a session as having written or acknowledged messages to report to the shard's leader.
     pub(crate) fn mark_dirty(&self, session_id: u64) {
         self.state.lock().dirty.insert(session_id);
         self.wake.notify_one();
     }
 
-    /// Sends the messages to retain that were held back while the feature was disabled.
+    /// Schedules a report to the leader of the messages that clients confirmed only with a
+    /// WebSocket Pong. Such messages were not reported while the feature `RetainedMessages` was
+    /// disabled.
     pub(crate) fn retry_retaining(&self) {
         let mut state = self.state.lock();
         let State { sessions, dirty, .. } = &mut *state;
@@ -228,12 +239,14 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Records that a session received a delivery, for the next lease renewal.
+    /// Records that a session received a delivery from the leader, so that the next lease renewal
+    /// reports it as received.
     pub(crate) fn mark_received(&self, session_id: u64) {
         self.state.lock().received.insert(session_id);
     }
 
-    /// Invalidates a session's subscription and schedules a new subscription.
+    /// Marks a session's mailbox subscription as invalid, and schedules a request that subscribes
+    /// the session again.
     pub(crate) fn detach(&self, session_id: u64) {
         let mut state = self.state.lock();
         state.detach(session_id);
@@ -241,7 +254,7 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Clears the current grant and schedules all sessions for resubscription.
+    /// Forgets the lease from the shard's leader, and schedules all sessions to subscribe again.
     pub(crate) fn detach_all(&self) {
         let mut state = self.state.lock();
         state.grant = None;
@@ -253,13 +266,13 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Returns the grant under which the sessions are subscribed.
+    /// Returns the lease from the shard's leader under which these sessions are subscribed, if any.
     pub(crate) fn grant(&self) -> Option<Grant> {
         self.state.lock().grant
     }
 
-    /// Takes the sessions that received deliveries since the last lease renewal, each with its last
-    /// delivery number.
+    /// Returns and clears the set of sessions that received deliveries since the last lease
+    /// renewal. Each result is a session id and the number of its last delivery.
     pub(crate) fn take_received(&self) -> Vec<(u64, u64)> {
         let mut state = self.state.lock();
         let session_ids = std::mem::take(&mut state.received);
@@ -271,7 +284,8 @@ impl ShardSessions {
             .collect()
     }
 
-    /// Restores the entries of a failed lease renewal, so that the next renewal includes them.
+    /// Undoes `take_received` after a lease renewal has failed, so that the next renewal reports
+    /// these sessions again.
     pub(crate) fn restore_received(&self, received: &[(u64, u64)]) {
         let mut state = self.state.lock();
         for (session_id, _) in received {
@@ -281,8 +295,8 @@ impl ShardSessions {
         }
     }
 
-    /// Resubscribes the sessions that the leader reported as lagging, unless their missing
-    /// deliveries have since arrived.
+    /// Resubscribes the sessions that, according to the leader, have missed a delivery. Skips a
+    /// session if that delivery has arrived in the meantime.
     pub(crate) fn detach_lagging(&self, lagging: &[(u64, u64)]) {
         let mut state = self.state.lock();
         for (session_id, delivery_no) in lagging {
@@ -332,7 +346,8 @@ impl ShardSessions {
         }
     }
 
-    /// Stores the current grant. If the grant changed, schedules all sessions for resubscription.
+    /// Stores the lease that the shard's leader has granted. If it differs from the previous lease,
+    /// schedules all sessions to subscribe again.
     pub(super) fn set_grant(&self, grant: Grant) {
         let mut state = self.state.lock();
         if state.grant == Some(grant) {
@@ -351,8 +366,8 @@ impl ShardSessions {
         has_pending && state.grant.is_some() && state.updates_in_flight < MAX_UPDATES_IN_FLIGHT
     }
 
-    /// Applies the leader's update results. Returns the sessions whose acknowledgements must be
-    /// resent after a backoff.
+    /// Applies the leader's response to each session's report of written and acknowledged messages.
+    /// Returns the sessions whose acknowledgements must be sent again after a backoff.
     fn apply_results(
         &self,
         updates: Vec<(Arc<SessionEntry>, UpdateEntry)>,
@@ -374,8 +389,8 @@ impl ShardSessions {
         retry
     }
 
-    /// Resubscribes the sessions of an update whose outcome is unknown. A new subscription sends
-    /// the session's full state to the leader.
+    /// Called when a report of written and acknowledged messages got no usable response from the
+    /// leader. Subscribes the affected sessions again, which sends their full state to the leader.
     pub(super) async fn on_update_failed(
         &self,
         UpdateBatch { grant, updates, closed }: UpdateBatch,
@@ -395,17 +410,21 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Waits until a session may have new work.
+    /// Waits until a session may need to subscribe, or may have something to report to the shard's
+    /// leader.
     pub(super) async fn changed(&self) {
         self.wake.notified().await;
     }
 
-    /// Takes the pending updates, if any, and counts them as one request in flight.
+    /// Collects the sessions' unreported writes, acknowledgements and closures into one request for
+    /// the leader, and counts that request as in flight. Returns `None` if there is nothing to
+    /// report.
     pub(super) fn take_updates(&self, can_retain: impl FnOnce() -> bool) -> Option<UpdateBatch> {
         let mut state = self.state.lock();
         let grant = state.grant?;
         let mut updates = Vec::new();
-        // Read under the lock, so that `retry_retaining` cannot run between this check and its use.
+        // Check whether the feature `RetainedMessages` is enabled while holding the lock. Otherwise
+        // `retry_retaining` could run between this check and the use of its result.
         let can_retain = can_retain();
         while updates.len() < MAX_UPDATE_BATCH
             && let Some(session_id) = state.dirty.pop_first()
@@ -417,7 +436,9 @@ impl ShardSessions {
                 continue;
             };
             if !can_retain {
-                // The messages stay pending: a duplicate is better than a loss.
+                // The shard cannot retain messages yet, so do not report those that only a
+                // WebSocket Pong confirmed. They stay pending and may be delivered again, which is
+                // better than losing them.
                 update.retained.clear();
             }
             updates.push((Arc::clone(session), update));
@@ -430,7 +451,7 @@ impl ShardSessions {
         Some(UpdateBatch { grant, updates, closed })
     }
 
-    /// Completes an update request to which the leader responded.
+    /// Handles the leader's response to a report of written and acknowledged messages.
     pub(super) async fn on_updated(
         &self,
         updates: Vec<(Arc<SessionEntry>, UpdateEntry)>,

@@ -1,7 +1,8 @@
-//! Keeps this node's sessions on one shard subscribed at the shard's leader.
+//! Keeps this node's client sessions subscribed to their mailboxes at a shard's leader.
 //!
-//! One task per shard subscribes the sessions and reports written and acknowledged messages in
-//! batches. The task resubscribes the sessions when the leader's grant becomes invalid.
+//! One task per shard sends the subscribe requests, and reports written and acknowledged messages
+//! in batches. The task subscribes the sessions again when the lease from the leader becomes
+//! invalid.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -26,13 +27,14 @@ use crate::{
     },
 };
 
-/// Time to wait for more writes and acknowledgements before sending an update, so that they are
-/// batched.
+/// Time to wait before reporting written and acknowledged messages to the leader, so that one
+/// request can report more of them.
 const UPDATE_LINGER: Duration = Duration::from_millis(5);
-/// Time for which a subscribe request is retried before it is rebuilt from the current session
-/// state.
+/// Time for which the same subscribe request is retried. After that, a new request is built from
+/// the current state of the sessions.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for an update request. After a timeout, the update's sessions resubscribe.
+/// Timeout for a request that reports written and acknowledged messages to the leader. After a
+/// timeout, the sessions in that request subscribe again.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The task that sends one shard's subscribe and update requests to its leader.
@@ -80,7 +82,8 @@ impl ShardSubscriber {
             sent_at,
         }) = routed
         else {
-            // The sessions stay detached, so the next iteration retries them.
+            // The subscribe request failed. The sessions are still marked as unsubscribed, so the
+            // next loop iteration tries again.
             tokio::time::sleep(RESUBSCRIBE_BACKOFF).await;
             return;
         };

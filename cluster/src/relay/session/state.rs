@@ -25,37 +25,43 @@ use crate::{
 /// connection's acknowledgement.
 pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
 
-/// The delivery stage of a tracked message.
+/// How far the delivery of one message to this connection has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Pushed to the connection but not yet written to the socket. Contains the content size in
-    /// bytes.
+    /// The message was passed to the connection but is not yet written to the socket. Contains the
+    /// content size in bytes.
     InFlight(u32),
     /// Written to the client's socket.
     Delivered,
     /// Acknowledged by the device, but not yet confirmed by the shard.
     Acknowledged,
-    /// Confirmed by an early Pong, but not yet retained by the shard.
+    /// The client confirmed the message only with an automatic WebSocket Pong. The shard has not
+    /// yet marked the message as retained (kept in the mailbox, but not pushed again).
     Retaining,
-    /// Retained by the shard. The session remembers it because the device may still acknowledge it.
+    /// The shard has marked the message as retained: it stays in the mailbox but is not pushed
+    /// again. The session still tracks the message, because the device may acknowledge it later.
     Retained,
 }
 
 #[derive(Debug)]
 struct TrackedMessage {
-    /// The message id, or `None` if the device reported the message only by sequence number.
+    /// The message's id. `None` if the device received the message on an earlier connection and
+    /// reported only its sequence number.
     message_id: Option<MessageId>,
     stage: Stage,
 }
 
-/// How a delivery's number relates to the deliveries that the session has already received.
+/// Whether a delivery from the leader is the next in sequence, is outdated, or shows that an
+/// earlier delivery was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryOrder {
     /// The delivery is the next in sequence.
     InOrder,
-    /// The delivery is a duplicate or belongs to an older subscription, and must be dropped.
+    /// The delivery from the leader must be ignored, because it is a duplicate or was sent for an
+    /// earlier subscription of this session.
     Stale,
-    /// An earlier delivery was lost, so the session must resubscribe.
+    /// An earlier delivery from the leader was lost, so the session must subscribe to its mailbox
+    /// again.
     Gap,
 }
 
@@ -67,25 +73,27 @@ pub(crate) struct SessionState {
     /// Whether the connection rejected a push. Pushes stop until the next subscription, which
     /// redelivers the rejected messages.
     is_paused: bool,
-    /// The leader term of the last delivery.
+    /// The Raft term of the leader that sent the last delivery to this session.
     term: u64,
-    /// Number of the last delivery received in `term`.
+    /// Sequence number of the last delivery (batch of messages) that this session received from the
+    /// leader of `term`.
     received: u64,
     items: BTreeMap<MessagePosition, TrackedMessage>,
     by_id: HashMap<MessageId, MessagePosition>,
     /// Highest sequence number seen for each priority level.
     last_seqs: [u64; PRIORITY_COUNT],
-    /// Written messages that have not yet been reported to the leader.
+    /// Messages that were written to the client's socket, but not yet reported to the shard's
+    /// leader.
     written: Vec<MessagePosition>,
     acked: Vec<MessagePosition>,
     to_retain: Vec<MessagePosition>,
-    /// Whether any item may be in [`Stage::Retained`].
+    /// Whether any message in `items` may have the stage [`Stage::Retained`].
     has_retained: bool,
 }
 
 impl SessionState {
-    /// Creates the state for a resumed connection. `received` lists the unacknowledged messages
-    /// that the device got over an earlier connection.
+    /// Creates the session state for a client that reconnects. `received` lists the messages that
+    /// the device got over an earlier connection but has not acknowledged.
     pub(crate) fn with_received(received: &[MessagePosition]) -> Self {
         let mut state = Self::default();
         for position in received.iter().take(MAX_TRACKED_MESSAGES) {
@@ -96,7 +104,8 @@ impl SessionState {
         state
     }
 
-    /// Starts a new subscription generation and adds the session's tracked messages to `entry`.
+    /// Prepares a new subscribe request. Increases the generation number that distinguishes this
+    /// session's subscriptions, and adds the messages that the session already has to `entry`.
     pub(crate) fn subscribe(&mut self, entry: &mut SubscribeEntry) {
         self.generation += 1;
         self.is_attached = false;
@@ -117,33 +126,36 @@ impl SessionState {
         }
     }
 
-    /// Records that the leader accepted the subscription. Returns `true` if there is an update to
-    /// send.
+    /// Records that the leader accepted the session's mailbox subscription. Returns `true` if the
+    /// session has messages to report to the leader.
     pub(crate) fn on_subscribed(&mut self, generation: u32) -> bool {
         if self.generation != generation {
             return false;
         }
         self.is_attached = true;
-        // The subscribe request only listed the unconfirmed acknowledgements. Committing them
-        // requires an update.
+        // The subscribe request listed the acknowledgements that are not committed yet, but the
+        // leader does not commit them on subscription. Send them again in the next update request.
         self.acked = self.unconfirmed();
         self.retry_retaining()
     }
 
-    /// Queues all messages again that the shard has yet to retain. Returns whether there is an
-    /// update to send.
+    /// Queues another report of the messages that only a WebSocket Pong confirmed and that the
+    /// shard has not marked as retained yet. Returns `true` if the session has messages to report
+    /// to the leader.
     pub(crate) fn retry_retaining(&mut self) -> bool {
         self.to_retain = self.retaining();
         self.has_pending_update()
     }
 
-    /// Returns the messages that an early Pong confirmed and that the shard has yet to retain.
+    /// Returns the messages that the client confirmed only with an automatic WebSocket Pong, and
+    /// that the shard has not marked as retained yet.
     pub(crate) fn retaining(&self) -> Vec<MessagePosition> {
         let retaining = self.items.iter().filter(|(_, item)| item.stage == Stage::Retaining);
         retaining.map(|(position, _)| *position).collect()
     }
 
-    /// Marks the subscription as invalid. No updates are sent until the session resubscribes.
+    /// Marks the session's mailbox subscription as invalid. The session reports nothing to the
+    /// leader until it has subscribed again.
     pub(crate) fn detach(&mut self) {
         self.is_attached = false;
     }
@@ -152,18 +164,20 @@ impl SessionState {
         self.generation
     }
 
-    /// Returns the number of the last delivery received.
+    /// Returns the sequence number of the last delivery (batch of messages) that the session
+    /// received from the leader.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
-    /// Returns the messages that the device acknowledged but the shard has not confirmed.
+    /// Returns the messages that the device has acknowledged, but whose acknowledgement the shard
+    /// has not yet confirmed as committed.
     pub(crate) fn unconfirmed(&self) -> Vec<MessagePosition> {
         let acknowledged = self.items.iter().filter(|(_, item)| item.stage == Stage::Acknowledged);
         acknowledged.map(|(position, _)| *position).collect()
     }
 
-    /// Returns the number of tracked messages.
+    /// Returns the number of messages whose delivery or acknowledgement this session is tracking.
     pub(crate) fn tracked_count(&self) -> usize {
         self.items.len()
     }
@@ -189,8 +203,8 @@ impl SessionState {
         (DeliveryOrder::InOrder, push)
     }
 
-    /// Pauses the session after the connection rejects a push, and untracks the push so that it can
-    /// be redelivered.
+    /// Called when the connection rejects a push. Stops further pushes, and forgets that the
+    /// rejected messages were received, so that they can be delivered again.
     pub(crate) fn on_push_rejected(&mut self, push: &Push) {
         self.is_paused = true;
         let mut rewind = |priority: Priority, seq: u64| {
@@ -237,8 +251,8 @@ impl SessionState {
                 (!messages.is_empty()).then_some(Push::Messages(messages))
             }
             DeliveryPayload::Skipped { priority, from, to, reason } => {
-                // Omit sequence numbers that the connection has already seen, as messages or as an
-                // earlier skipped range.
+                // Shorten the skipped range so that it omits the sequence numbers that the
+                // connection has already seen, either in messages or in an earlier skipped range.
                 let last_seq = &mut self.last_seqs[usize::from(priority.level())];
                 let from = from.max(*last_seq + 1);
                 if to < from {
@@ -251,8 +265,8 @@ impl SessionState {
         }
     }
 
-    /// Records that messages were written to the socket. Returns `true` if there is an update to
-    /// send.
+    /// Records that messages were written to the client's socket. Returns `true` if the session has
+    /// messages to report to the leader.
     pub(crate) fn written(&mut self, items: &[MessagePosition]) -> bool {
         for position in items {
             if let Some(item) = self.items.get_mut(position)
@@ -265,8 +279,8 @@ impl SessionState {
         self.has_pending_update()
     }
 
-    /// Records the device's acknowledgements. Returns the number of newly acknowledged messages and
-    /// whether there is an update to send.
+    /// Records the device's acknowledgements. Returns the number of newly acknowledged messages,
+    /// and whether the session has messages to report to the leader.
     pub(crate) fn acknowledge(&mut self, items: &[AckItem]) -> (u32, bool) {
         let mut count = 0;
         for item in items {
@@ -285,9 +299,11 @@ impl SessionState {
         (count, self.has_pending_update())
     }
 
-    /// Records an early Pong for these messages. Returns whether there is an update to send.
+    /// Records that the client confirmed these messages only with an automatic WebSocket Pong.
+    /// Returns `true` if the session has messages to report to the leader.
     pub(crate) fn retain(&mut self, items: &[MessagePosition]) -> bool {
-        // The Pong may be processed before the connection reports the write.
+        // Mark the messages as written first, because the client's Pong may be processed before the
+        // connection reports that it wrote them.
         self.written(items);
         for position in items {
             if let Some(item) = self.items.get_mut(position)
@@ -300,7 +316,8 @@ impl SessionState {
         self.has_pending_update()
     }
 
-    /// Returns the message ids of the acknowledged items, omitting those whose id is unknown.
+    /// Returns the ids of the messages that `items` acknowledges. Omits a message that is
+    /// identified only by sequence number if the session does not know its id.
     pub(crate) fn message_ids(&self, items: &[AckItem]) -> Vec<MessageId> {
         let message_ids = items.iter().filter_map(|item| match item {
             AckItem::Id(id) => Some(id.clone()),
@@ -309,12 +326,14 @@ impl SessionState {
         message_ids.collect()
     }
 
-    /// Takes the pending update for the leader, or returns `None` if there is nothing to report.
+    /// Returns and clears the written and acknowledged messages that must be reported to the
+    /// leader. Returns `None` if there is nothing to report.
     pub(crate) fn take_update(&mut self, session_id: u64) -> Option<UpdateEntry> {
         if !self.has_pending_update() {
             return None;
         }
-        // An acknowledgement implies a write, so omit acknowledged messages from the written list.
+        // An acknowledged message must have been written to the socket, so there is no need to also
+        // report it as written.
         let is_delivered = |position: &MessagePosition| {
             let stage = self.items.get(position).map(|item| item.stage);
             matches!(stage, Some(Stage::Delivered | Stage::Retaining))
@@ -330,8 +349,8 @@ impl SessionState {
         })
     }
 
-    /// Applies the leader's result for an update. Returns whether the session must resubscribe, and
-    /// whether there is another update to send.
+    /// Applies the leader's response to a report of written and acknowledged messages. Returns two
+    /// flags: whether the session must subscribe again, and whether it has more messages to report.
     pub(crate) fn on_update_result(
         &mut self,
         update: UpdateEntry,
@@ -351,8 +370,8 @@ impl SessionState {
             }
         }
         if update.generation != self.generation || !self.is_attached {
-            // The update belongs to an old subscription. The newer subscription sends the session's
-            // full state.
+            // This response belongs to a subscription that has ended. Nothing needs to be resent,
+            // because the next subscribe request contains the session's full state.
             return (false, false);
         }
         match result {
@@ -380,7 +399,8 @@ impl SessionState {
     }
 
     fn evict_excess(&mut self) {
-        // Retained messages are forgotten first, because no delivery depends on them.
+        // If the session tracks too many messages, first forget those that the shard has marked as
+        // retained. They are never pushed again, so no delivery depends on them.
         if self.items.len() > MAX_TRACKED_MESSAGES && std::mem::take(&mut self.has_retained) {
             self.items.retain(|_, item| item.stage != Stage::Retained);
             self.by_id.retain(|_, position| self.items.contains_key(position));
@@ -543,8 +563,8 @@ mod tests {
         assert!(state.on_subscribed(resubscribe.generation));
         let update = state.take_update(1).unwrap();
         assert_eq!((update.written.len(), update.acked.as_slice()), (0, &[(NORMAL, 1)][..]));
-        // A leader without delivery state resends every message, but only the new message is
-        // pushed.
+        // The leader does not know what was delivered, so it sends all 5 messages. Only the new
+        // message, number 5, must be pushed to the connection.
         assert_eq!(deliver(&mut state, 1, &[1, 2, 3, 4, 5]), (DeliveryOrder::InOrder, vec![5]));
     }
 

@@ -18,7 +18,7 @@ use crate::{
     relay::wire::{LeaderError, RelayResponse, WatchRequest},
 };
 
-/// Per-shard limits on entity bookkeeping rows.
+/// Limits on the idempotency keys and the queued messages that one shard stores for its entities.
 #[derive(Clone, Copy)]
 struct EntityLimits {
     /// Maximum number of stored idempotency keys. At the limit, changes that need a new key are
@@ -112,8 +112,9 @@ impl EntityLeader {
             EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
             _ => None,
         };
-        // An `Ensure` change may have been prepared without the write lock. Acquire the lock now,
-        // or a stream of such changes could starve a writer that needs two reads.
+        // A change from `Entities::ensure` may have been prepared without the entity's write lock.
+        // Acquire the lock now. Otherwise a continuous series of such changes could starve another
+        // writer that must read the entity twice.
         if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
             self.acquire_write_lock(entity, *cause, deadline).await?;
         }
@@ -152,7 +153,7 @@ impl EntityLeader {
                 Some(_) => {}
             }
             tokio::select! {
-                biased; // Prefer a change over the timeout.
+                biased; // Handle an entity change even if the long poll has also timed out.
                 () = notified => {}
                 () = &mut poll_timeout => long_poll = false,
             }
@@ -160,10 +161,11 @@ impl EntityLeader {
     }
 }
 
-/// Returns `true` if the shard's entity limits allow the command.
+/// Returns `true` if the shard's limits on idempotency keys and queued entity messages allow the
+/// command.
 ///
-/// A retry of an applied change is always allowed, so that a caller that lost the response can get
-/// it again.
+/// Retrying a change that was already applied is always allowed, so that a caller that lost the
+/// response can get it again.
 fn has_capacity(
     rows: &dyn RowsRead,
     command: &EntityCommand,

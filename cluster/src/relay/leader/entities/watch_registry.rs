@@ -25,21 +25,23 @@ use crate::{
 
 /// Maximum number of changed entities in one watch response (at most 600 KiB).
 const MAX_CHANGES_PER_RESPONSE: usize = 4096;
-/// A watcher expires if its node does not poll for this long: 3 times the watch request timeout.
+/// The leader discards a node's entity watches if the node does not poll for this long. This is 3
+/// times the timeout of a watch request.
 const WATCH_LEASE_TTL: Duration = Duration::from_secs(30);
 
-/// The entities that one node watches on one shard.
+/// The leader's record of the entities on one shard that one node watches for changes.
 #[derive(Debug)]
 struct Watcher {
     lease: u64,
     term: u64,
     renewed_at: Instant,
-    /// Sequence number of the most recent change.
+    /// Sequence number of the most recent change to any entity that this node watches.
     last_seq: u64,
-    /// Watched entities, each with the sequence number of its unacknowledged change, or 0 if there
-    /// is none.
+    /// The entities that the node watches. The value is the sequence number of the entity's latest
+    /// change if the node has not acknowledged that change yet, and otherwise 0.
     watched: BTreeMap<EntityAddress, u64>,
-    /// Changes that the node has not acknowledged, keyed by sequence number.
+    /// The changed entities whose change the watching node has not acknowledged yet, keyed by the
+    /// change's sequence number.
     unacked: BTreeMap<u64, EntityAddress>,
     notify: Arc<Notify>,
 }
@@ -56,9 +58,11 @@ struct Watchers {
 pub(crate) struct WatchRegistry(Mutex<Watchers>);
 
 impl WatchRegistry {
-    /// Applies a node's watch request and returns the `Notify` that signals new changes.
+    /// Updates the set of entities that a node watches. Returns the `Notify` that signals changes
+    /// to those entities.
     ///
-    /// Returns `None` if the lease is unknown and the request is not the first under that lease.
+    /// Returns `None` if the request's lease id is unknown. The exception is a request with
+    /// `is_first` set, which creates the lease.
     pub(super) fn update(
         &self,
         node: NodeId,
@@ -107,8 +111,8 @@ impl WatchRegistry {
         Some(Arc::clone(&watcher.notify))
     }
 
-    /// Returns the changes that a node has not acknowledged, or `None` if its watcher no longer
-    /// exists.
+    /// Returns the entity changes that a watching node has not acknowledged yet. Returns `None` if
+    /// the leader has discarded the node's watches.
     pub(super) fn unacked(
         &self,
         node: NodeId,
@@ -145,7 +149,8 @@ impl WatchRegistry {
         }
     }
 
-    /// Removes a shard's watchers, except those created in the term of `fence`.
+    /// Removes all entity watches on a shard, except those that were registered in the Raft term of
+    /// `fence`.
     pub(crate) fn remove_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let term = fence.map(|fence| fence.term);
         self.0.lock().remove_where(|(watcher_shard, _), watcher| {
@@ -153,7 +158,7 @@ impl WatchRegistry {
         });
     }
 
-    /// Removes watchers whose lease has expired.
+    /// Removes the entity watches of nodes that have not polled within `WATCH_LEASE_TTL`.
     pub(crate) fn remove_expired(&self, now: Instant) {
         self.0.lock().remove_where(|_, watcher| {
             now.saturating_duration_since(watcher.renewed_at) > WATCH_LEASE_TTL
@@ -173,7 +178,8 @@ impl Watchers {
         for entity in watcher.watched.into_keys() {
             self.by_entity.remove(&(entity, key.0, key.1));
         }
-        // Wake pending long polls so that they detect the removal.
+        // Wake the node's waiting long polls, so that they detect that its entity watches were
+        // removed.
         watcher.notify.notify_waiters();
     }
 }
@@ -198,7 +204,8 @@ mod tests {
         WatchRequest { lease: 7, is_first, acked_seq, added, removed, long_poll: false }
     }
 
-    /// Returns the last sequence number and the keys of the unacknowledged changes.
+    /// Returns the sequence number of the last entity change, and the keys of the entities whose
+    /// change is not acknowledged yet.
     fn unacked(registry: &WatchRegistry) -> Option<(u64, Vec<String>)> {
         let changes = registry.unacked(NODE, FENCE.shard, 7)?;
         let keys = changes.entities.iter().map(|entity| entity.id.key.as_str().to_owned());

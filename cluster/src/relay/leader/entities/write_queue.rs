@@ -17,9 +17,11 @@ use crate::machine::EntityAddress;
 /// Maximum time that a write lock is held. A change takes a few milliseconds, and a crashed holder
 /// must not block other writers.
 const LOCK_TTL: Duration = Duration::from_millis(100);
-/// Maximum number of writers that wait for one entity. A full queue drains within seconds.
+/// Maximum number of writers that wait for one entity's write lock. Even with this many, the last
+/// writer gets the lock within seconds.
 const MAX_WAITERS: usize = 256;
-/// Number of lock entries (about 1 MB) at which expired locks without waiters are removed.
+/// When this many entity write locks are stored (about 1 MB), the expired locks that have no
+/// waiting writers are removed.
 const MAX_IDLE_LOCKS: usize = 8192;
 
 /// The write lock of one entity and its queue of waiters.
@@ -39,7 +41,8 @@ impl EntityLock {
         self.acquired_at + LOCK_TTL
     }
 
-    /// Passes the lock to the next waiter that has not given up. Returns `false` if there is none.
+    /// Passes the entity's write lock to the next writer that is still waiting. Returns `false` if
+    /// no writer is waiting.
     fn grant_next(&mut self) -> bool {
         while let Some((next, granted)) = self.waiters.pop_front() {
             if granted.send(()).is_ok() {
@@ -56,21 +59,21 @@ impl EntityLock {
 pub(crate) struct WriteQueue(Mutex<BTreeMap<EntityAddress, EntityLock>>);
 
 impl WriteQueue {
-    /// Waits until `cause` holds the entity's lock. Returns `false` if the queue of waiters is
-    /// full.
+    /// Waits until the change identified by `cause` holds the entity's write lock. Returns `false`
+    /// if too many writers are already waiting.
     pub(super) async fn acquire(&self, entity: &EntityAddress, cause: ChangeCause) -> bool {
         let Some(mut granted) = self.acquire_or_enqueue(entity, cause) else { return true };
         loop {
             let Some(expires_at) = self.check_expiry(entity) else { return true };
             tokio::select! {
-                biased; // Prefer a granted lock over the expiry timer.
+                biased; // Accept a granted write lock even if the expiry timer has also fired.
                 granted = &mut granted => return granted.is_ok(),
                 () = tokio::time::sleep_until(expires_at) => {}
             }
         }
     }
 
-    /// Releases the entity's lock if `cause` holds it.
+    /// Releases the entity's write lock if the change identified by `cause` holds it.
     pub(super) fn release(&self, entity: &EntityAddress, cause: ChangeCause) {
         let mut locks = self.0.lock();
         if let Some(lock) = locks.get_mut(entity)
@@ -81,8 +84,9 @@ impl WriteQueue {
         }
     }
 
-    /// Acquires the lock and returns `None` if the lock is available. Otherwise joins the queue and
-    /// returns a receiver for the grant.
+    /// Acquires the entity's write lock if it is available, and returns `None`. Otherwise adds the
+    /// caller to the queue of waiting writers, and returns a receiver that signals when the caller
+    /// gets the lock.
     fn acquire_or_enqueue(
         &self,
         entity: &EntityAddress,
@@ -108,12 +112,13 @@ impl WriteQueue {
         if lock.waiters.len() < MAX_WAITERS {
             lock.waiters.push_back((cause, grant));
         }
-        // If the queue is full, `grant` is dropped here and the receiver gets an error.
+        // If too many writers are waiting for the lock, the sender `grant` was not queued. It is
+        // dropped here, so the returned receiver gets an error.
         Some(granted)
     }
 
-    /// Passes an expired lock to the next waiter. Returns when the current hold expires, or `None`
-    /// if the lock is free.
+    /// If the entity's write lock has expired, passes it to the next waiting writer. Returns the
+    /// time at which the current holder's lock expires, or `None` if the lock is free.
     fn check_expiry(&self, entity: &EntityAddress) -> Option<Instant> {
         let mut locks = self.0.lock();
         let lock = locks.get_mut(entity)?;
@@ -175,7 +180,8 @@ mod tests {
         );
         assert!(queue.acquire(&entity(), ChangeCause::Message(1)).await);
         assert!(started.elapsed() >= LOCK_TTL && started.elapsed() < LOCK_TTL * 2);
-        // A late release by the previous holder must not release the current holder's lock.
+        // The first writer's lock has expired and passed to the second writer. A late release by
+        // the first writer must not release the second writer's lock.
         queue.release(&entity(), ChangeCause::Message(0));
         assert_eq!(queue.0.lock().len(), 1);
     }

@@ -91,8 +91,9 @@ mod rest {
         assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
     }
 
-    /// A mailbox's owner can have 1,000 senders use the same message id. Acknowledging those
-    /// messages must not cost one read each.
+    /// A mailbox's owner can arrange for 1,000 senders to use the same message id, so that the ids
+    /// differ only in their suffix. Acknowledging those messages must not cost one storage read per
+    /// message.
     #[tokio::test(start_paused = true)]
     async fn ack_with_many_aliases_of_one_id_needs_few_reads() {
         let fixture = Fixture::new().await;
@@ -469,7 +470,8 @@ async fn leadership_loss_stops_actors_and_revokes_grants() {
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
-    // The node is re-elected without observing a follower state between the two terms.
+    // The node becomes leader again in a later term, without being notified that it was a follower
+    // in between. The subscription from the earlier term must still end.
     fixture.shard.set_leadership(&fixture.service, 5, Role::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
 }
@@ -539,7 +541,8 @@ async fn idle_subscribed_mailbox_passivates_and_misses_no_message() {
         tokio::time::sleep(IDLE_PERIOD).await;
         assert!(fixture.is_passivated());
     }
-    // The subscription survives passivation, and a different generation is still rejected.
+    // The subscription still exists after the idle actor has stopped. An update with the
+    // subscription's generation number is accepted, and an update with another number is rejected.
     assert_eq!(fixture.update(1, &[]).await, UpdateResult::Confirmed);
     assert_eq!(fixture.update(2, &[]).await, UpdateResult::Unknown);
     tokio::time::sleep(IDLE_PERIOD).await;
@@ -567,7 +570,8 @@ async fn removal_wakes_actor_only_when_window_is_full() {
     assert_eq!(fixture.drain_notices().await, (vec![2], 0));
     assert_eq!(handle.queued_events(), 0);
     assert_eq!(fixture.update(1, &[2]).await, UpdateResult::Confirmed);
-    // When the window is full, the next message waits until another message is removed.
+    // Send one message more than the connection's flow control limit allows. The last message must
+    // wait until an earlier message is removed.
     let (first, last) = (3, 3 + u64::from(WINDOW.messages));
     for _ in first..=last {
         fixture.send().await;
