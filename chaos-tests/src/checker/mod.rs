@@ -38,9 +38,8 @@ pub mod safety;
 pub(crate) mod test_histories;
 
 pub use self::{
-    availability::downtime::Downtime,
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, RequiredFault},
-    verdict::{Anomaly, CheckResult, CoverageGap, Validity, Verdict},
+    verdict::{Anomaly, CheckResult, CoverageGap, Downtime, Validity, Verdict},
 };
 use crate::history::History;
 

@@ -1,7 +1,6 @@
 //! The `load` program, which benchmarks a cluster and prints the results as JSON.
 
 mod args;
-mod flags;
 
 use std::{fs, time::Duration};
 

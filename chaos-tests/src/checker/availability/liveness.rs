@@ -5,11 +5,10 @@ use std::{
     time::Duration,
 };
 
-use super::downtime::Downtime;
 use crate::{
     checker::{
         Expectation,
-        verdict::{Anomaly, CheckResult},
+        verdict::{Anomaly, CheckResult, Downtime},
     },
     faults::QuorumEffect,
     history::{Fault, History, MailboxNumber, MessageNumber, Operation, Phase},

@@ -2,7 +2,6 @@
 //! status.
 
 pub mod completion;
-pub(crate) mod downtime;
 pub mod health;
 pub mod latency;
 pub mod liveness;
