@@ -115,30 +115,12 @@ impl Nemesis {
         fault: &Fault,
     ) -> Result<InjectionResult> {
         match fault {
-            Fault::Kill { nodes } => cluster.kill(nodes).await?,
-            Fault::Stop { node } => cluster.stop_node(*node).await?,
-            Fault::Restart { nodes } => {
-                cluster.restart(nodes)?;
-                wait_all_ready(cluster, nodes).await?;
-            }
-            Fault::Pause { nodes } => {
-                for node in nodes {
-                    cluster.signal(*node, Signal::STOP)?;
-                }
-            }
-            Fault::Resume { nodes } => {
-                for node in nodes {
-                    self.stop_periodic_fault(*node).await;
-                    cluster.signal(*node, Signal::CONT)?;
-                }
-                wait_all_ready(cluster, nodes).await?;
-            }
-            Fault::Slow { nodes, stopped_percent } => {
-                for node in nodes {
-                    let process = cluster.process_handle(*node)?;
-                    self.periodic_faults.insert(*node, throttle_process(process, *stopped_percent));
-                }
-            }
+            Fault::Kill { .. }
+            | Fault::Stop { .. }
+            | Fault::Restart { .. }
+            | Fault::Pause { .. }
+            | Fault::Resume { .. }
+            | Fault::Slow { .. } => self.apply_process_fault(cluster, fault).await?,
             Fault::Partition { cuts, clients, .. } => {
                 return self.partition(cluster, cuts, clients).await;
             }
@@ -190,6 +172,41 @@ impl Nemesis {
         Ok(InjectionResult::Installed(None))
     }
 
+    async fn apply_process_fault(
+        &mut self,
+        cluster: &mut LocalCluster,
+        fault: &Fault,
+    ) -> Result<()> {
+        match fault {
+            Fault::Kill { nodes } => cluster.kill(nodes).await?,
+            Fault::Stop { node } => cluster.stop_node(*node).await?,
+            Fault::Restart { nodes } => {
+                cluster.restart(nodes)?;
+                wait_all_ready(cluster, nodes).await?;
+            }
+            Fault::Pause { nodes } => {
+                for node in nodes {
+                    cluster.signal(*node, Signal::STOP)?;
+                }
+            }
+            Fault::Resume { nodes } => {
+                for node in nodes {
+                    self.stop_periodic_fault(*node).await;
+                    cluster.signal(*node, Signal::CONT)?;
+                }
+                wait_all_ready(cluster, nodes).await?;
+            }
+            Fault::Slow { nodes, stopped_percent } => {
+                for node in nodes {
+                    let process = cluster.process_handle(*node)?;
+                    self.periodic_faults.insert(*node, throttle_process(process, *stopped_percent));
+                }
+            }
+            _ => unreachable!("`apply` passes only process faults to this function"),
+        }
+        Ok(())
+    }
+
     async fn apply_load_fault(
         &mut self,
         cluster: &LocalCluster,
@@ -197,7 +214,7 @@ impl Nemesis {
         fault: &Fault,
     ) -> Result<InjectionResult> {
         match fault {
-            Fault::Overload { senders } => workload.overload(*senders).await?,
+            Fault::Overload { senders } => workload.start_overload(*senders).await?,
             Fault::Storm { clients } => {
                 if let Err(error) = fd_limit::check_capacity(*clients) {
                     return Ok(InjectionResult::Skipped(format!("{error:#}")));

@@ -428,6 +428,22 @@ impl Profile {
     }
 }
 
+impl PartitionShape {
+    /// Returns the name of the shape, as used in histories and profiles.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Single => "single",
+            Self::Leader => "leader",
+            Self::Halves => "halves",
+            Self::Bridge => "bridge",
+            Self::Ring => "ring",
+            Self::OneWay => "one-way",
+            Self::Clients => "clients",
+            Self::Swizzle => "swizzle",
+        }
+    }
+}
+
 impl FaultSpec {
     /// Returns the name of the kind of fault that this specification produces.
     pub fn kind(&self) -> &'static str {

@@ -216,18 +216,8 @@ fn partition_faults(
     rng: &mut SmallRng,
 ) -> Vec<Fault> {
     let nodes: Vec<u16> = (1..=picker.nodes).collect();
-    let name = match shape {
-        PartitionShape::Single => "single",
-        PartitionShape::Leader => "leader",
-        PartitionShape::Halves => "halves",
-        PartitionShape::Bridge => "bridge",
-        PartitionShape::Ring => "ring",
-        PartitionShape::OneWay => "one-way",
-        PartitionShape::Clients => "clients",
-        PartitionShape::Swizzle => "swizzle",
-    };
     let partition = |cuts: Vec<(u16, u16)>, clients: Vec<u16>| Fault::Partition {
-        shape: name.to_owned(),
+        shape: shape.name().to_owned(),
         cuts,
         clients,
     };
@@ -236,12 +226,6 @@ fn partition_faults(
         others
             .flat_map(|other| isolated.iter().flat_map(|node| both_directions(*node, *other)))
             .collect()
-    };
-    // Cut each isolated node off from all others, including the other isolated nodes.
-    let isolate_each = |isolated: &[u16]| -> Vec<(u16, u16)> {
-        let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
-        let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
-        pairs.filter(|(a, b)| is_cut(a, b)).collect()
     };
     let mut choose = |target, rng: &mut SmallRng| picker.choose(target, rng);
     match shape {
@@ -261,8 +245,7 @@ fn partition_faults(
             vec![partition(cuts, Vec::new())]
         }
         PartitionShape::Clients => {
-            let nodes = choose(NodeSelector::One, rng);
-            vec![partition(Vec::new(), nodes)]
+            vec![partition(Vec::new(), choose(NodeSelector::One, rng))]
         }
         PartitionShape::Bridge => {
             let mut order = nodes.clone();
@@ -285,16 +268,24 @@ fn partition_faults(
                 order.extend(choose(NodeSelector::One, rng));
             }
             let mut steps: Vec<Fault> = (1..=order.len())
-                .map(|count| partition(isolate_each(&order[..count]), Vec::new()))
+                .map(|count| partition(isolate_each(&nodes, &order[..count]), Vec::new()))
                 .collect();
             order.shuffle(rng);
             steps.extend(
                 (1..order.len())
-                    .map(|healed| partition(isolate_each(&order[healed..]), Vec::new())),
+                    .map(|healed| partition(isolate_each(&nodes, &order[healed..]), Vec::new())),
             );
             steps
         }
     }
+}
+
+/// Returns the cuts that separate each isolated node from all others, including the other isolated
+/// nodes.
+fn isolate_each(nodes: &[u16], isolated: &[u16]) -> Vec<(u16, u16)> {
+    let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
+    let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
+    pairs.filter(|(a, b)| is_cut(a, b)).collect()
 }
 
 /// Returns the cuts that leave each node connected only to its neighbors in `order`. A ring of 3

@@ -297,7 +297,7 @@ impl Workload {
     ///
     /// # Errors
     /// Returns an error if a device cannot be registered.
-    pub async fn overload(&mut self, senders: u32) -> Result<()> {
+    pub async fn start_overload(&mut self, senders: u32) -> Result<()> {
         self.stop_overload = CancellationToken::new();
         for (i, client) in self.register_senders(senders).await?.into_iter().enumerate() {
             let (mailbox, device) = self.mailboxes[i % self.mailboxes.len()].clone();
@@ -307,8 +307,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Stops the senders started by [`Self::overload`], and waits for their in-flight sends to
-    /// complete.
+    /// Stops the senders started by [`Self::start_overload`], and waits for their in-flight sends
+    /// to complete.
     ///
     /// # Errors
     /// Returns an error if a sender task failed.

@@ -2,7 +2,7 @@
 
 mod args;
 
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
@@ -21,7 +21,7 @@ use heliograph_chaos_tests::{
 };
 use serde::Serialize;
 
-use self::args::{Cli, Command};
+use self::args::{Cli, Command, RateFlags, TrafficFlags};
 
 /// Uses jemalloc to reduce the CPU time that the load generator takes away from the nodes.
 #[cfg(feature = "jemalloc")]
@@ -77,10 +77,7 @@ async fn run(cli: Cli) -> Result<String> {
 
 /// Runs a benchmark that works on either a new cluster or an already running one.
 async fn run_on_target(cli: Cli) -> Result<String> {
-    let target = match &cli.cluster {
-        Some(directory) => TargetCluster::attach(directory)?,
-        None => TargetCluster::start(&cli.cluster_spec()).await?,
-    };
+    let target = open_target(&cli).await?;
     match cli.command {
         Command::Closed { closed, idle_connections } => {
             let _idle_clients = match idle_connections {
@@ -89,39 +86,25 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             };
             to_pretty_json(&closed_loop::run(&target, closed.into_params()).await?)
         }
-        Command::Open { rate, traffic } => to_pretty_json(
-            &open_loop::run(&target, open_loop::Params { rate, traffic: traffic.into_config() })
-                .await?,
-        ),
-        Command::Sweep { rates, plot, traffic } => {
-            let params =
-                rate_sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
-            let report = rate_sweep::run(&target, params).await?;
-            if let Some(path) = plot {
-                fs::write(&path, report.plot())
-                    .with_context(|| format!("cannot write {}", path.display()))?;
-            }
-            to_pretty_json(&report)
+        Command::Open { rate, traffic } => {
+            let params = open_loop::Params { rate, traffic: traffic.into_config() };
+            to_pretty_json(&open_loop::run(&target, params).await?)
         }
+        Command::Sweep { rates, plot, traffic } => run_sweep(&target, rates, traffic, plot).await,
         Command::Idle { connections, who: client_kind, at: distribution, seconds } => {
             let hold_time = Duration::from_secs(seconds);
-            to_pretty_json(
-                &idle_memory::run(
-                    &target,
-                    idle_memory::Params { connections, client_kind, distribution, hold_time },
-                )
-                .await?,
-            )
+            let params = idle_memory::Params { connections, client_kind, distribution, hold_time };
+            to_pretty_json(&idle_memory::run(&target, params).await?)
         }
         Command::Calls { pairs, rate, bytes, seconds } => {
-            let duration = Duration::from_secs(seconds);
-            to_pretty_json(
-                &calls::run(&target, calls::Params { pairs, rate, bytes, duration }).await?,
-            )
+            let params =
+                calls::Params { pairs, rate, bytes, duration: Duration::from_secs(seconds) };
+            to_pretty_json(&calls::run(&target, params).await?)
         }
-        Command::File { mib, at_once } => to_pretty_json(
-            &file_transfer::run(&target, file_transfer::Params { mib, at_once }).await?,
-        ),
+        Command::File { mib, at_once } => {
+            let params = file_transfer::Params { mib, at_once };
+            to_pretty_json(&file_transfer::run(&target, params).await?)
+        }
         Command::IdleCpu { seconds } => {
             let shards = cli.cluster.is_none().then_some(cli.cluster_spec().shards);
             to_pretty_json(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
@@ -137,12 +120,8 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             };
             to_pretty_json(&stored_messages::run(&target, params).await?)
         }
-        Command::Beside { idle_connections, runs, closed } => {
-            let params = idle_overhead::Params {
-                connections: idle_connections,
-                runs,
-                load: closed.into_params(),
-            };
+        Command::Beside { idle_connections: connections, runs, closed } => {
+            let params = idle_overhead::Params { connections, runs, load: closed.into_params() };
             to_pretty_json(&idle_overhead::run(&target, params).await?)
         }
         Command::Disk { .. }
@@ -155,6 +134,29 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             unreachable!("`run` handles the benchmarks that start their own cluster or need none")
         }
     }
+}
+
+/// Attaches to the cluster given with `--cluster`, or starts a new one.
+async fn open_target(cli: &Cli) -> Result<TargetCluster> {
+    match &cli.cluster {
+        Some(directory) => TargetCluster::attach(directory),
+        None => TargetCluster::start(&cli.cluster_spec()).await,
+    }
+}
+
+async fn run_sweep(
+    target: &TargetCluster,
+    rates: RateFlags,
+    traffic: TrafficFlags,
+    plot: Option<PathBuf>,
+) -> Result<String> {
+    let params = rate_sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
+    let report = rate_sweep::run(target, params).await?;
+    if let Some(path) = plot {
+        fs::write(&path, report.plot())
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    to_pretty_json(&report)
 }
 
 fn to_pretty_json(value: &impl Serialize) -> Result<String> {
