@@ -51,7 +51,7 @@ pub enum Phase {
 
 /// An action or observation that is recorded in a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "what", rename_all = "kebab-case")]
+#[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Operation {
     /// A client sent a message. *Ok* means that the relay accepted it.
     Send {
@@ -67,7 +67,6 @@ pub enum Operation {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
         /// The id of the read.
-        #[serde(rename = "reading")]
         read_id: ReadId,
     },
     /// A recipient received a message (always *ok*).
@@ -75,7 +74,6 @@ pub enum Operation {
         /// The mailbox that the message was read from.
         mailbox: MailboxNumber,
         /// The read that returned the message.
-        #[serde(rename = "reading")]
         read_id: ReadId,
         /// The priority that the relay reported, from 0 to 3.
         priority: u8,
@@ -84,7 +82,6 @@ pub enum Operation {
         /// The message, or `None` if its id does not belong to this run.
         message: Option<MessageNumber>,
         /// Whether the content and sender match the message that was sent.
-        #[serde(rename = "intact")]
         integrity: Integrity,
     },
     /// The relay reported a range of sequence numbers that it will never deliver (always *ok*).
@@ -92,7 +89,6 @@ pub enum Operation {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
         /// The read that reported the range.
-        #[serde(rename = "reading")]
         read_id: ReadId,
         /// The message priority, from 0 to 3.
         priority: u8,
@@ -109,7 +105,6 @@ pub enum Operation {
         messages: Vec<MessageNumber>,
     },
     /// The final read of a mailbox, after the cluster has settled (always *ok*).
-    #[serde(rename = "residue")]
     FinalRead {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
@@ -124,12 +119,10 @@ pub enum Operation {
         fault: Fault,
         /// The affected nodes and their roles at the time.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        #[serde(rename = "hit")]
         targets: Vec<NodeRoles>,
         /// The evidence that the fault was installed, or the reason that it was skipped or is
         /// indeterminate.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        #[serde(rename = "why")]
         reason: Option<String>,
     },
     /// A client wrote a live stream frame to its socket (always *ok*).
@@ -140,14 +133,12 @@ pub enum Operation {
         frame: MessageNumber,
     },
     /// A client received a live stream frame (always *ok*).
-    #[serde(rename = "see-live")]
     ReceiveLive {
         /// The recipient's mailbox.
         mailbox: MailboxNumber,
         /// The frame number, or `None` if the frame does not belong to this run.
         frame: Option<MessageNumber>,
         /// Whether the frame matches the one that was sent.
-        #[serde(rename = "intact")]
         integrity: Integrity,
     },
     /// A client registered a device. *Ok* means that the relay issued an API key, which must then
@@ -172,11 +163,9 @@ pub enum Operation {
         /// The invitation number. Unique within a run.
         invitation: u32,
         /// Whether the invitation is still valid when the run ends.
-        #[serde(rename = "stays")]
         outlives_run: bool,
     },
     /// The final read of the invitation list, after the cluster has settled (always *ok*).
-    #[serde(rename = "invited")]
     ListInvitations {
         /// The listed invitations, including any duplicates.
         invitations: Vec<u32>,
@@ -192,12 +181,10 @@ pub enum Operation {
     /// The final balance of an account, after the cluster has settled (always *ok*).
     Balance(Balance),
     /// A node reported the groups for which it acts as leader (always *ok*).
-    #[serde(rename = "acts")]
     Leadership {
         /// The node that responded.
         node: u16,
         /// The time at which the request was sent, on the same clock as `at`.
-        #[serde(rename = "asked")]
         requested_at: Duration,
         /// The groups that the node leads, as `(group, term)` pairs.
         groups: Vec<(u32, u64)>,
@@ -207,7 +194,6 @@ pub enum Operation {
         /// The node that responded.
         node: u16,
         /// The time at which the request was sent, on the same clock as `at`.
-        #[serde(rename = "asked")]
         requested_at: Duration,
         /// Whether the status was `healthy`.
         is_healthy: bool,
@@ -229,7 +215,6 @@ pub enum Operation {
         blobs: u64,
         /// The number of referenced blobs that are missing or incomplete on the node's disk.
         #[serde(default)]
-        #[serde(rename = "lacking")]
         missing_blobs: u64,
     },
     /// A sample of a node's resource usage (always *ok*).
@@ -237,18 +222,15 @@ pub enum Operation {
         /// The sampled node.
         node: u16,
         /// The point in the run at which the sample was taken.
-        #[serde(rename = "moment")]
         sample_point: SamplePoint,
         /// Anonymous (not file-backed) resident memory, in bytes.
         anonymous_bytes: u64,
         /// The number of open file descriptors.
-        #[serde(rename = "descriptors")]
         open_fds: u64,
         /// The number of threads.
         threads: u64,
     },
     /// A node logged an error that needs attention (always *ok*).
-    #[serde(rename = "logged")]
     ErrorLogged {
         /// The node that wrote the log.
         node: u16,
@@ -259,7 +241,6 @@ pub enum Operation {
         expected: Option<String>,
     },
     /// A node's entire log was scanned for errors (always *ok*).
-    #[serde(rename = "log-read")]
     LogScanned {
         /// The node that wrote the log.
         node: u16,
@@ -274,16 +255,12 @@ pub struct Balance {
     /// The account number.
     pub account: u32,
     /// The number of credits that the account started with.
-    #[serde(rename = "had")]
     pub initial: u64,
     /// The number of credits that the account has now.
-    #[serde(rename = "left")]
     pub remaining: u64,
     /// The number of credits that the account has spent.
-    #[serde(rename = "taken")]
     pub debited: u64,
     /// The number of refunds that the account has received.
-    #[serde(rename = "returned")]
     pub refunded: u64,
 }
 
@@ -299,10 +276,8 @@ impl Balance {
 #[serde(rename_all = "lowercase")]
 pub enum Integrity {
     /// The content and the sender match.
-    #[serde(rename = "yes")]
     Intact,
     /// The content or the sender differs.
-    #[serde(rename = "no")]
     Corrupt,
 }
 
@@ -312,10 +287,8 @@ pub struct NodeRoles {
     /// The affected node.
     pub node: u16,
     /// The number of groups that the node led.
-    #[serde(rename = "leads")]
     pub leader_count: u32,
     /// The number of replicas that the node hosted.
-    #[serde(rename = "holds")]
     pub replica_count: u32,
 }
 
@@ -324,10 +297,8 @@ pub struct NodeRoles {
 #[serde(rename_all = "lowercase")]
 pub enum SamplePoint {
     /// Before the first fault.
-    #[serde(rename = "before")]
     Baseline,
     /// At the end of the run, after the cluster has settled.
-    #[serde(rename = "after")]
     Final,
 }
 

@@ -171,7 +171,7 @@ fn unsynced_data_outlives_process_and_is_torn_or_preserved() -> Result<()> {
     let base = tempfile::tempdir()?;
     let intact = create_disk(base.path())?;
     run_child(&intact, "writes")?;
-    power_cut::simulate(&intact, UnsyncedWrites::Kept, &mut rng)?;
+    power_cut::simulate(&intact, UnsyncedWrites::Preserved, &mut rng)?;
     assert_eq!(read_file(&intact, "unsynced").as_deref(), Some("gone"));
     assert_eq!(read_file(&intact, "nameless").as_deref(), Some("synced"));
     assert_eq!(read_file(&intact, "sub/renamed").as_deref(), Some("there"));

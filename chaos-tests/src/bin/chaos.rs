@@ -46,7 +46,8 @@ enum Command {
     /// Run a fault profile and check the history
     Run(RunArgs),
     /// Check a recorded history again
-    Judge {
+    #[command(alias = "judge")]
+    Check {
         /// Directory of a run, or its history.jsonl file
         #[arg(value_name = "PATH")]
         path: PathBuf,
@@ -55,7 +56,8 @@ enum Command {
         profile: String,
     },
     /// Test the checkers: enable each injected bug in turn and expect an invalid verdict
-    Mutants {
+    #[command(alias = "mutants")]
+    InjectedBugs {
         /// A node binary built with `--features injected-bugs`
         #[arg(long, value_name = "FILE")]
         bin: PathBuf,
@@ -136,7 +138,7 @@ fn main() -> ExitCode {
 fn execute(cli: Cli) -> Result<Validity> {
     match cli.command {
         Command::Profiles { name } => list_profiles(name.as_deref()),
-        Command::Judge { path, profile } => check_history(&path, &profile),
+        Command::Check { path, profile } => check_history(&path, &profile),
         Command::Run(args) => {
             enter_namespace(&args.common);
             let config = build_run_config(&args.common, args.bin, args.upgrade_to)?;
@@ -149,7 +151,7 @@ fn execute(cli: Cli) -> Result<Validity> {
             let binary = bin.map_or_else(heliograph_binary, Ok)?;
             build_runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
         }
-        Command::Mutants { bin, only, common } => {
+        Command::InjectedBugs { bin, only, common } => {
             enter_namespace(&common);
             build_runtime()?.block_on(run_injected_bugs(&bin, only.as_deref(), &common))
         }
@@ -188,7 +190,7 @@ fn list_profiles(name: Option<&str>) -> Result<Validity> {
         None => {
             for (name, _) in BUILT_IN_PROFILES {
                 let profile = Profile::load(name)?;
-                println!("{name:<10} {} min  {}", profile.minutes, profile.about);
+                println!("{name:<10} {} min  {}", profile.minutes, profile.description);
             }
         }
     }
@@ -256,14 +258,14 @@ async fn run_profile(
     };
     let metadata = RunMetadata {
         profile: config.profile.name.clone(),
-        about: config.profile.about.clone(),
+        description: config.profile.description.clone(),
         seed: config.seed,
         minutes: config.profile.minutes,
         nodes: config.profile.nodes,
         build: config.binary.display().to_string(),
         command: repro_command(config, common),
-        cut_short: abort_reason,
-        refused: Vec::new(),
+        abort_reason,
+        rejections: Vec::new(),
     };
     let outcome = write_report(metadata, &result, &run_dir)?;
     Ok((outcome, result.verdict))
@@ -286,28 +288,29 @@ async fn run_chart(
     let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
     let metadata = RunMetadata {
         profile: "chart".to_owned(),
-        about: "Common operations on the Helm chart's pods, under traffic.".to_owned(),
+        description: "Common operations on the Helm chart's pods, under traffic.".to_owned(),
         seed: 0,
         minutes: 0.0,
         nodes: 3,
         build: binary.display().to_string(),
         command: format!("sudo {command} --bin {}", binary.display()),
-        cut_short: result.abort_reason.clone(),
-        refused: Vec::new(),
+        abort_reason: result.abort_reason.clone(),
+        rejections: Vec::new(),
     };
     write_report(metadata, &result, &run_dir)
 }
 
 /// Writes the report to the run's directory, prints a summary and returns the overall result.
 fn write_report(mut metadata: RunMetadata, result: &RunResult, run_dir: &Path) -> Result<Validity> {
-    metadata.refused = result.report.iter().flat_map(|report| report.rejections.clone()).collect();
+    metadata.rejections =
+        result.report.iter().flat_map(|report| report.rejections.clone()).collect();
     let run_report = RunReport::new(metadata, &result.history, &result.verdict);
     run_report.write(run_dir)?;
     print!("{}", result.verdict);
-    if let Some(reason) = &run_report.about.cut_short {
+    if let Some(reason) = &run_report.metadata.abort_reason {
         println!("run aborted: {reason}");
     }
-    for rejection in &run_report.about.refused {
+    for rejection in &run_report.metadata.rejections {
         println!("request rejected: {rejection}");
     }
     println!("{}: {}", run_report.outcome, run_dir.join(REPORT_FILE).display());

@@ -46,7 +46,7 @@ use crate::history::History;
 /// Returns `true` if the history of an unfinished run already contains an anomaly. Missing messages
 /// do not count, because they may still arrive.
 pub fn has_anomaly_so_far(history: &History) -> bool {
-    let mut recovery = CheckResult::new("back");
+    let mut recovery = CheckResult::new("recovery");
     availability::liveness::check_recovery(history, &mut recovery);
     recovery.anomaly_count > 0 || has_permanent_anomaly(history)
 }

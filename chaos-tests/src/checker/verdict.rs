@@ -12,7 +12,7 @@ const MAX_RECORDED_ANOMALIES: usize = 20;
 
 /// A violation of one of the cluster's guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "finding", rename_all = "kebab-case")]
+#[serde(tag = "type", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Anomaly {
     /// A message was accepted but never delivered to its recipient.
@@ -23,7 +23,6 @@ pub enum Anomaly {
         message: MessageNumber,
     },
     /// A message was redelivered in a read that started after its acknowledgement was confirmed.
-    #[serde(rename = "back-after-acknowledgement")]
     RedeliveredAfterAck {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -40,7 +39,6 @@ pub enum Anomaly {
         seq: u64,
     },
     /// A sequence number was delivered twice within one read.
-    #[serde(rename = "came-twice")]
     Duplicated {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -73,7 +71,6 @@ pub enum Anomaly {
         seqs: [u64; 2],
     },
     /// The same sequence number was assigned to two different messages.
-    #[serde(rename = "number-reused")]
     SeqReused {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -117,7 +114,6 @@ pub enum Anomaly {
         accepted_before: u64,
     },
     /// Messages were still pending after the recipient had acknowledged everything.
-    #[serde(rename = "residue")]
     NotDrained {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -129,14 +125,11 @@ pub enum Anomaly {
         /// The mailbox with the longest downtime.
         mailbox: MailboxNumber,
         /// The measured downtime.
-        #[serde(rename = "pause")]
         downtime: Duration,
         /// The maximum allowed downtime.
-        #[serde(rename = "bound")]
         limit: Duration,
     },
     /// A message was neither accepted nor rejected before its sender stopped retrying.
-    #[serde(rename = "unanswered")]
     Incomplete {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -144,7 +137,6 @@ pub enum Anomaly {
         message: MessageNumber,
     },
     /// A received live stream frame was never sent, was meant for another device or was modified.
-    #[serde(rename = "live-wrong")]
     InvalidLiveFrame {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -152,7 +144,6 @@ pub enum Anomaly {
         frame: Option<MessageNumber>,
     },
     /// A node rejected an API key after its registration had succeeded.
-    #[serde(rename = "key-refused")]
     KeyRejected {
         /// The device that owns the key.
         device: u32,
@@ -161,17 +152,14 @@ pub enum Anomaly {
     },
     /// An invitation appears in the list the wrong number of times. A message between shards was
     /// lost, duplicated or delivered too late.
-    #[serde(rename = "told-wrong")]
     InvitationMismatch {
         /// The invitation number.
         invitation: u32,
         /// The number of times that the invitation is listed.
-        #[serde(rename = "times")]
         count: usize,
     },
     /// An account's debits and refunds do not add up, so a transfer between entities was lost or
     /// duplicated.
-    #[serde(rename = "sum-wrong")]
     BalanceMismatch {
         /// The account's final balance.
         #[serde(flatten)]
@@ -181,7 +169,6 @@ pub enum Anomaly {
         spent: (u64, u64),
     },
     /// A node still acted as leader well after another node had led in a newer term.
-    #[serde(rename = "two-owners")]
     StaleLeader {
         /// The affected Raft group.
         group: u32,
@@ -190,7 +177,6 @@ pub enum Anomaly {
         /// The stale leader's term.
         term: u64,
         /// The newer term that had already been observed.
-        #[serde(rename = "newer")]
         newer_term: u64,
     },
     /// The status was `healthy` although the loss of one node would have made a group unavailable.
@@ -198,13 +184,11 @@ pub enum Anomaly {
         /// The node that reported the status.
         node: u16,
         /// The time at which the status was requested.
-        #[serde(rename = "asked")]
         requested_at: Duration,
         /// The node whose loss would have stopped the group.
         critical: u16,
     },
     /// Two replicas of the same group have different state.
-    #[serde(rename = "replicas-differ")]
     ReplicasDiverged {
         /// The affected Raft group.
         group: u32,
@@ -212,18 +196,15 @@ pub enum Anomaly {
         nodes: [u16; 2],
     },
     /// Blobs that a replica references are missing or incomplete on its node's disk.
-    #[serde(rename = "blobs-lacking")]
     BlobsMissing {
         /// The affected Raft group.
         group: u32,
         /// The node that hosts the replica.
         node: u16,
         /// The number of missing or incomplete blobs.
-        #[serde(rename = "lacking")]
         missing_blobs: u64,
     },
     /// A node logged an error that the profile does not expect.
-    #[serde(rename = "logged")]
     UnexpectedError {
         /// The node that logged the error.
         node: u16,
@@ -231,53 +212,44 @@ pub enum Anomaly {
         line: String,
     },
     /// A node's resource usage exceeded its limit after the cluster had settled.
-    #[serde(rename = "not-back-to-baseline")]
     ResourceLeak {
         /// The affected node.
         node: u16,
         /// The name of the resource.
         resource: &'static str,
         /// The maximum allowed usage.
-        #[serde(rename = "bound")]
         limit: u64,
         /// The measured usage.
-        #[serde(rename = "used")]
         usage: u64,
     },
     /// A recovery action, such as a restart, or a change to the cluster did not complete.
-    #[serde(rename = "not-back")]
     RecoveryFailed {
         /// A description of the action that failed.
         fault: String,
         /// The reason for the failure.
-        #[serde(rename = "why")]
         reason: String,
     },
 }
 
 /// A reason why a check is inconclusive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "doubt", rename_all = "kebab-case")]
+#[serde(tag = "type", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum CoverageGap {
     /// The history contained nothing for the check to examine.
-    #[serde(rename = "saw-nothing")]
     NoObservations,
     /// A fault was installed less often than the profile requires.
     NotInstalled {
         /// The kind of fault.
         fault: String,
         /// The number of times that the profile requires the fault.
-        #[serde(rename = "wanted")]
         required: u32,
         /// The number of times that the fault was installed.
         installed: u32,
         /// The reason why the first unsuccessful injection failed.
-        #[serde(rename = "why")]
         reason: Option<String>,
     },
     /// No fault affected a node in the given role.
-    #[serde(rename = "never-hit")]
     RoleNotTargeted {
         /// The Raft role: `leader` or `follower`.
         role: &'static str,
@@ -324,19 +296,14 @@ pub struct CheckResult {
     /// The name of the check, as shown in reports.
     pub name: &'static str,
     /// The number of items that were checked. The check does not pass if this is 0.
-    #[serde(rename = "counted")]
     pub checked_count: u64,
     /// The total number of anomalies found.
-    #[serde(rename = "broken")]
     pub anomaly_count: u64,
     /// The number of tolerated occurrences, such as redeliveries or expected log errors.
-    #[serde(rename = "repeated")]
     pub repeat_count: u64,
     /// The first anomalies found, up to a limit of 20.
-    #[serde(rename = "findings")]
     pub anomalies: Vec<Anomaly>,
     /// The reasons why the check is inconclusive even if it found no anomaly.
-    #[serde(rename = "doubts")]
     pub coverage_gaps: Vec<CoverageGap>,
 }
 
@@ -389,15 +356,12 @@ pub struct Downtime {
     /// The time at which the fault was injected, from the start of the run.
     pub at: Duration,
     /// The longest interval in which the whole cluster accepted no message.
-    #[serde(rename = "anywhere")]
     pub cluster_wide: Duration,
     /// The longest interval in which a single mailbox with active senders accepted no message.
-    #[serde(rename = "in_a_mailbox")]
     pub worst_mailbox: Duration,
     /// The mailbox with the longest downtime.
     pub mailbox: MailboxNumber,
     /// Whether a quorum was available, so that the downtime limit applied.
-    #[serde(rename = "promised")]
     pub quorum_available: bool,
 }
 
@@ -422,7 +386,6 @@ pub struct Verdict {
     /// The result of each check.
     pub checks: Vec<CheckResult>,
     /// The downtime measured after each fault.
-    #[serde(rename = "pauses")]
     pub downtimes: Vec<Downtime>,
 }
 
@@ -440,7 +403,7 @@ impl Verdict {
     /// Returns `true` if a check found an anomaly that a slow machine cannot explain.
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
-        failed.any(|check| !["liveness", "answered", "logs", "resources"].contains(&check.name))
+        failed.any(|check| !["liveness", "completion", "logs", "resources"].contains(&check.name))
     }
 
     /// Returns the recorded anomalies of all checks.

@@ -27,7 +27,6 @@ pub struct ProcessUsage {
     /// The number of threads.
     pub threads: u64,
     /// The number of open file descriptors.
-    #[serde(rename = "descriptors")]
     pub open_fds: u64,
     /// Bytes written to storage since the process started, counted in whole pages.
     pub written_bytes: u64,

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 
-/// The size of a stale chunk in bytes, which equals one page of the page cache.
+/// The size of a stale page in bytes, which equals one page of the page cache.
 const CHUNK_BYTES: usize = 4096;
 /// The data subdirectories whose files may be corrupted. Keys and identity files are excluded,
 /// because a node cannot start without them.
@@ -27,10 +27,11 @@ pub enum CorruptionKind {
     /// The end of the written data is cut off.
     Truncated,
     /// One page is reverted to its earlier content.
-    StaleChunk,
+    #[serde(alias = "stale-chunk")]
+    StalePage,
 }
 
-/// An in-memory copy of a node's files, from which stale chunks are taken later.
+/// An in-memory copy of a node's files, from which stale pages are taken later.
 #[derive(Debug)]
 pub struct FileSnapshot {
     files: Vec<(PathBuf, Vec<u8>)>,
@@ -58,7 +59,7 @@ impl FileSnapshot {
     }
 }
 
-/// Corrupts a random file in `data_dir`, taking stale chunks from `snapshot`. Returns `None` if no
+/// Corrupts a random file in `data_dir`, taking stale pages from `snapshot`. Returns `None` if no
 /// file is suitable for this kind of corruption.
 ///
 /// # Errors
@@ -72,7 +73,7 @@ pub fn corrupt_file(
     let site = match kind {
         CorruptionKind::FlippedBit => flip_bit(pick_written_file(data_dir, rng)?, rng)?,
         CorruptionKind::Truncated => truncate(pick_written_file(data_dir, rng)?, rng)?,
-        CorruptionKind::StaleChunk => restore_stale_chunk(snapshot, rng)?,
+        CorruptionKind::StalePage => restore_stale_page(snapshot, rng)?,
     };
     let Some((path, offset)) = site else { return Ok(None) };
     let file = path.strip_prefix(data_dir).unwrap_or(&path).to_owned();
@@ -139,7 +140,7 @@ fn truncate(file: Option<(PathBuf, u64)>, rng: &mut SmallRng) -> Result<Option<(
     Ok(Some((path, offset)))
 }
 
-fn restore_stale_chunk(
+fn restore_stale_page(
     snapshot: &FileSnapshot,
     rng: &mut SmallRng,
 ) -> Result<Option<(PathBuf, u64)>> {
@@ -187,13 +188,13 @@ mod tests {
             let after = fs::read(&file).unwrap();
             let changed_bytes = before.iter().zip(&after).filter(|(a, b)| a != b).count();
             assert_eq!((changed_bytes, after.len()), (1, before.len()));
-            // The stale chunk restores the page's earlier content, which undoes the bit flip.
+            // The stale page restores the page's earlier content, which undoes the bit flip.
             let stale =
-                corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
+                corrupt_file(dir.path(), CorruptionKind::StalePage, &snapshot, &mut rng).unwrap();
             assert!(stale.is_some());
             assert_eq!(fs::read(&file).unwrap(), before);
             let none =
-                corrupt_file(dir.path(), CorruptionKind::StaleChunk, &snapshot, &mut rng).unwrap();
+                corrupt_file(dir.path(), CorruptionKind::StalePage, &snapshot, &mut rng).unwrap();
             assert_eq!(none, None, "no chunk should differ from the snapshot");
             let truncated =
                 corrupt_file(dir.path(), CorruptionKind::Truncated, &snapshot, &mut rng)

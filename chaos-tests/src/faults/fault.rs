@@ -61,7 +61,6 @@ pub enum Fault {
         links: super::Impairment,
     },
     /// Removes the impairment from all links.
-    #[serde(rename = "calm")]
     ResetLinks,
     /// Offsets the wall clocks of nodes.
     Clock {
@@ -79,7 +78,6 @@ pub enum Fault {
         seconds: i64,
     },
     /// Resets the wall clocks of nodes to the correct time.
-    #[serde(rename = "clocks-right")]
     ResetClocks {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
@@ -101,17 +99,16 @@ pub enum Fault {
         rules: String,
     },
     /// Removes all disk faults from nodes and waits until the nodes are ready.
-    #[serde(rename = "repair")]
     RepairDisk {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
     /// Corrupts a file of a killed node.
-    Damage {
+    Corrupt {
         /// The id of the target node.
         node: u16,
         /// The kind of corruption.
-        how: super::CorruptionKind,
+        corruption: super::CorruptionKind,
         /// The seed for choosing the file and the offset.
         seed: u64,
     },
@@ -175,10 +172,8 @@ pub enum Fault {
         senders: u32,
     },
     /// Stops the additional load of an overload or connection storm.
-    #[serde(rename = "load-ends")]
     StopLoad,
     /// Ends all remaining faults and waits until the cluster is healthy.
-    #[serde(rename = "settle")]
     HealAll,
     /// Starts a connection storm: many clients connect simultaneously and reconnect whenever they
     /// are disconnected.
@@ -193,9 +188,11 @@ pub enum Fault {
 #[serde(rename_all = "kebab-case")]
 pub enum Build {
     /// The build that the cluster was started with.
-    First,
+    #[serde(alias = "first")]
+    Old,
     /// The build given with `--upgrade-to`.
-    Second,
+    #[serde(alias = "second")]
+    New,
 }
 
 /// The effect of a fault on which nodes can take part in a quorum.
@@ -224,14 +221,14 @@ impl Fault {
             Self::Partition { .. } => "partition",
             Self::Heal => "heal",
             Self::Links { .. } => "links",
-            Self::ResetLinks => "calm",
+            Self::ResetLinks => "reset-links",
             Self::Clock { .. } => "clock",
             Self::Strobe { .. } => "strobe",
-            Self::ResetClocks { .. } => "clocks-right",
+            Self::ResetClocks { .. } => "reset-clocks",
             Self::PowerCut { .. } => "power-cut",
             Self::Disk { .. } => "disk",
-            Self::RepairDisk { .. } => "repair",
-            Self::Damage { .. } => "damage",
+            Self::RepairDisk { .. } => "repair-disk",
+            Self::Corrupt { .. } => "corrupt",
             Self::LoseBlobs { .. } => "lose-blobs",
             Self::LoseDisk { .. } => "lose-disk",
             Self::Replace { .. } => "replace",
@@ -244,9 +241,9 @@ impl Fault {
             Self::Backup => "backup",
             Self::Restore { .. } => "restore",
             Self::Overload { .. } => "overload",
-            Self::StopLoad => "load-ends",
+            Self::StopLoad => "stop-load",
             Self::Storm { .. } => "storm",
-            Self::HealAll => "settle",
+            Self::HealAll => "heal-all",
         }
     }
 
@@ -301,7 +298,7 @@ impl Fault {
             | Self::RepairDisk { nodes }
             | Self::Restore { nodes } => nodes.clone(),
             Self::Stop { node }
-            | Self::Damage { node, .. }
+            | Self::Corrupt { node, .. }
             | Self::LoseBlobs { node }
             | Self::LoseDisk { node }
             | Self::Replace { node }
@@ -336,7 +333,7 @@ impl Fault {
             // A node with a failing disk cannot take part in a quorum.
             | Self::Disk { nodes, .. }
             | Self::Restore { nodes } => QuorumEffect::Down(nodes.clone()),
-            Self::Stop { node } | Self::LoseDisk { node } | Self::Damage { node, .. } => {
+            Self::Stop { node } | Self::LoseDisk { node } | Self::Corrupt { node, .. } => {
                 QuorumEffect::Down(vec![*node])
             }
             Self::Restart { nodes } | Self::RepairDisk { nodes } | Self::Resume { nodes } => {
@@ -399,7 +396,7 @@ impl fmt::Display for Fault {
             }
             Self::PowerCut { unsynced, .. } => write!(f, " ({unsynced:?})"),
             Self::Disk { rules, .. } => write!(f, " ({})", rules.replace('\n', "; ")),
-            Self::Damage { how, .. } => write!(f, " ({how:?})"),
+            Self::Corrupt { corruption, .. } => write!(f, " ({corruption:?})"),
             Self::Links { links } => write!(f, " ({links})"),
             Self::Upgrade { build, .. } => write!(f, " (to the {build:?} build)"),
             Self::Overload { senders } => write!(f, " ({senders} senders)"),

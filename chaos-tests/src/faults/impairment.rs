@@ -28,7 +28,8 @@ pub struct Impairment {
     pub corrupt_per_mille: u16,
     /// The bandwidth limit in bytes per second, or 0 for none. Excess datagrams are queued, and
     /// dropped if the queue is full.
-    pub rate_bytes: u64,
+    #[serde(alias = "rate-bytes")]
+    pub bytes_per_second: u64,
 }
 
 /// The delays and corruption to apply to one datagram.
@@ -80,7 +81,7 @@ impl fmt::Display for Impairment {
             per_mille(self.reorder_per_mille, "reordered"),
             per_mille(self.duplicate_per_mille, "duplicated"),
             per_mille(self.corrupt_per_mille, "corrupted"),
-            (self.rate_bytes > 0).then(|| format!("{} KB/s", self.rate_bytes / 1000)),
+            (self.bytes_per_second > 0).then(|| format!("{} KB/s", self.bytes_per_second / 1000)),
         ];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         write!(f, "{}", parts.join(", "))
@@ -113,7 +114,7 @@ mod tests {
             reorder_per_mille: 200,
             duplicate_per_mille: 50,
             corrupt_per_mille: 20,
-            rate_bytes: 0,
+            bytes_per_second: 0,
         };
         let samples = plans(impairment, 7);
         let count = |predicate: &dyn Fn(&DatagramPlan) -> bool| {

@@ -138,7 +138,7 @@ impl Nemesis {
             Fault::PowerCut { .. }
             | Fault::Disk { .. }
             | Fault::RepairDisk { .. }
-            | Fault::Damage { .. }
+            | Fault::Corrupt { .. }
             | Fault::LoseDisk { .. } => return self.apply_disk_fault(cluster, fault).await,
             Fault::LoseBlobs { node } => {
                 return super::blobs::delete_and_await_repair(cluster, *node).await;
@@ -346,13 +346,13 @@ impl Nemesis {
                 }
                 wait_all_ready(cluster, nodes).await?;
             }
-            Fault::Damage { node, how, seed } => {
+            Fault::Corrupt { node, corruption, seed } => {
                 let data_dir = cluster.node(*node)?.data_dir.clone();
                 ensure!(
                     !cluster.is_running(*node),
                     "cannot corrupt the files of node {node} while it is running"
                 );
-                return self.corrupt_file(&data_dir, *node, *how, *seed);
+                return self.corrupt_file(&data_dir, *node, *corruption, *seed);
             }
             Fault::LoseDisk { node } => {
                 if cluster.is_running(*node) {
@@ -396,9 +396,9 @@ impl Nemesis {
         build: Build,
     ) -> Result<InjectionResult> {
         let binary = match (build, &self.upgrade_binary) {
-            (Build::First, _) => cluster.initial_binary()?,
-            (Build::Second, Some(upgrade_binary)) => upgrade_binary.clone(),
-            (Build::Second, None) => {
+            (Build::Old, _) => cluster.initial_binary()?,
+            (Build::New, Some(upgrade_binary)) => upgrade_binary.clone(),
+            (Build::New, None) => {
                 let reason = "no second build was given: specify one with --upgrade-to";
                 return Ok(InjectionResult::Skipped(reason.to_owned()));
             }

@@ -35,12 +35,13 @@ pub enum UnsyncedWrites {
     /// current entries.
     SomePages,
     /// All unsynced writes survive.
-    Kept,
+    #[serde(alias = "kept")]
+    Preserved,
 }
 
 impl UnsyncedWrites {
     /// All variants, for tests that cycle through them.
-    pub const ALL: [Self; 4] = [Self::Lost, Self::Torn, Self::SomePages, Self::Kept];
+    pub const ALL: [Self; 4] = [Self::Lost, Self::Torn, Self::SomePages, Self::Preserved];
 }
 
 /// The amount of unsynced data that a power cut affected.
@@ -190,7 +191,7 @@ impl PowerCut<'_> {
         let use_synced = match self.unsynced {
             UnsyncedWrites::Lost | UnsyncedWrites::Torn => true,
             UnsyncedWrites::SomePages => self.rng.random_bool(0.5),
-            UnsyncedWrites::Kept => false,
+            UnsyncedWrites::Preserved => false,
         };
         let entries = if use_synced {
             self.synced_entries(file_id)?
@@ -273,7 +274,7 @@ impl PowerCut<'_> {
             source.read_exact_at(&mut bytes, start)?;
             dest.write_all_at(&bytes, start)?;
         }
-        if self.unsynced == UnsyncedWrites::Kept {
+        if self.unsynced == UnsyncedWrites::Preserved {
             dest.set_len(size)?;
         }
         Ok(())
@@ -283,7 +284,7 @@ impl PowerCut<'_> {
     fn surviving_ranges(&mut self, file_id: u64, dirty: &[(u64, u64)]) -> Vec<(u64, u64)> {
         match self.unsynced {
             UnsyncedWrites::Lost => Vec::new(),
-            UnsyncedWrites::Kept => dirty.to_vec(),
+            UnsyncedWrites::Preserved => dirty.to_vec(),
             UnsyncedWrites::Torn => {
                 let Some(&(start, end)) =
                     dirty.last().filter(|_| self.journal.last_written == Some(file_id))

@@ -114,14 +114,14 @@ impl Shared {
         let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
         let (impairment, rng) = &mut *guard;
         let mut plan = impairment.plan(len, rng);
-        if impairment.rate_bytes > 0 {
+        if impairment.bytes_per_second > 0 {
             let now = Instant::now();
             let queue_delay = next_send_at.saturating_duration_since(now);
             if queue_delay > MAX_QUEUE_DELAY {
                 plan.delays.clear();
             } else {
                 let transmit_time =
-                    Duration::from_secs_f64(len as f64 / impairment.rate_bytes as f64);
+                    Duration::from_secs_f64(len as f64 / impairment.bytes_per_second as f64);
                 *next_send_at = now.max(*next_send_at) + transmit_time;
                 plan.delays.iter_mut().for_each(|delay| *delay += queue_delay);
             }

@@ -8,7 +8,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HostInfo {
     /// The CPU model name.
-    pub processor: String,
+    pub cpu_model: String,
     /// The number of cores that this process may use.
     pub cores: usize,
     /// Total memory, in bytes.
@@ -30,7 +30,7 @@ impl HostInfo {
         let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
         let kib = memory.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok());
         Self {
-            processor: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
+            cpu_model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             memory_bytes: kib.unwrap_or_default() * 1024,
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),

@@ -32,7 +32,7 @@ pub struct LoadReport {
     /// Whether the run was a closed or an open loop.
     pub mode: LoadModel,
     /// The transport that the clients used.
-    pub over: ClientTransport,
+    pub transport: ClientTransport,
     /// The number of messages in flight (closed loop) or sent per second (open loop).
     pub load: u32,
     /// The number of sending devices. Each has one WebSocket connection, or one REST connection per
@@ -52,7 +52,7 @@ pub struct LoadReport {
     pub delivered_per_second: f64,
     /// The number of rejections during the whole run, by error code. A closed loop sends another
     /// message after a backoff, but an open loop does not.
-    pub refused: BTreeMap<String, u64>,
+    pub rejected: BTreeMap<String, u64>,
     /// The number of messages that were duplicated or delivered out of order. Anything but 0
     /// indicates a bug.
     pub out_of_order: u64,
@@ -64,7 +64,7 @@ pub struct LoadReport {
     /// time.
     pub deliver: LatencySummary,
     /// Average CPU usage per node, in cores.
-    pub cores_a_node: f64,
+    pub cores_per_node: f64,
     /// Total CPU time of all nodes per 100,000 accepted messages, in seconds.
     pub nodes_cpu_seconds_per_100k: f64,
     /// Bytes that all nodes wrote to disks, per accepted message.
@@ -101,7 +101,7 @@ impl LoadReport {
         let per_message = |per_second: f64| per_second * seconds / accepted.max(1) as f64;
         Self {
             mode: profile.mode,
-            over: transport,
+            transport,
             load: profile.load,
             senders: profile.senders,
             mailboxes,
@@ -110,12 +110,12 @@ impl LoadReport {
             accepted,
             accepted_per_second: accepted as f64 / seconds,
             delivered_per_second: delivered as f64 / seconds,
-            refused: counters.rejections(),
+            rejected: counters.rejections(),
             out_of_order: counters.out_of_order.load(Ordering::Relaxed),
             drain_seconds: drain_time.as_secs_f64(),
             accept: counters.accept_latency.summary(),
             deliver: counters.deliver_latency.summary(),
-            cores_a_node: sum(|node| node.cores) / window.nodes.len().max(1) as f64,
+            cores_per_node: sum(|node| node.cores) / window.nodes.len().max(1) as f64,
             nodes_cpu_seconds_per_100k: per_message(sum(|node| node.cores)) * 100_000.0,
             written_bytes_per_message: per_message(sum(|node| node.written_bytes_per_second)),
             leadership: window.leadership,
@@ -166,7 +166,7 @@ mod tests {
         let rejected = [("mailbox_full", 3), ("unavailable", 1)];
         let report = LoadReport {
             mode: LoadModel::Closed,
-            over: ClientTransport::Ws,
+            transport: ClientTransport::Ws,
             load: 128,
             senders: 12,
             mailboxes: 100,
@@ -175,12 +175,12 @@ mod tests {
             accepted: 200,
             accepted_per_second: 100.0,
             delivered_per_second: 99.0,
-            refused: rejected.map(|(code, latency)| (code.to_owned(), latency)).into(),
+            rejected: rejected.map(|(code, latency)| (code.to_owned(), latency)).into(),
             out_of_order: 0,
             drain_seconds: 0.5,
             accept: latency,
             deliver: latency,
-            cores_a_node: 0.375,
+            cores_per_node: 0.375,
             nodes_cpu_seconds_per_100k: 750.0,
             written_bytes_per_message: 1_500.0,
             leadership: LeadershipChanges { elections: 0, terms: Some(0) },

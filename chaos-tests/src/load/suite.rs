@@ -92,7 +92,7 @@ pub struct SuiteReport {
     /// The number of shards in each cluster, unless a part overrides it.
     pub shards: u16,
     /// Each performance target with its measured value.
-    pub bars: Vec<ThresholdResult>,
+    pub thresholds: Vec<ThresholdResult>,
     /// The detailed results of each part.
     pub parts: Vec<PartReport>,
 }
@@ -127,7 +127,7 @@ pub async fn run(params: &Params) -> SuiteReport {
         let seconds = started.elapsed().as_secs_f64();
         parts.push(PartReport { part, seconds, error, reports });
     }
-    SuiteReport { machine: host, shards: params.cluster.shards, bars: thresholds, parts }
+    SuiteReport { machine: host, shards: params.cluster.shards, thresholds, parts }
 }
 
 impl Params {
@@ -196,7 +196,7 @@ async fn run_load(params: &Params) -> Result<Measurements> {
         long_run.written_bytes_per_message,
     ]);
     let reports = json!({
-        "disk": disks, "stalls": stalls, "closed": closed_runs, "open": open_runs, "long": long_run,
+        "disk": disks, "stalls": stalls, "closed": closed_runs, "open": open_runs, "long_run": long_run,
     });
     Ok((values, reports))
 }
@@ -212,7 +212,7 @@ async fn run_memory(params: &Params) -> Result<Measurements> {
         load: params.default_load(),
     };
     let report = stored_messages::run(&target, stored).await?;
-    let values = report.stages.iter().map(|stage| stage.resident_mib_most).collect();
+    let values = report.stages.iter().map(|stage| stage.max_resident_mib).collect();
     Ok((values, json!(report)))
 }
 
@@ -233,7 +233,7 @@ async fn run_connections(params: &Params) -> Result<Measurements> {
             hold_time: IDLE_HOLD_TIME,
         };
         let report = idle_memory::run(&target, idle_params).await?;
-        values.push(report.bytes_at_holder);
+        values.push(report.bytes_per_connection);
         reports.push(report);
     }
     values[2] /= values[0];
@@ -245,7 +245,7 @@ async fn run_idle_cpu(params: &Params) -> Result<Measurements> {
     for shards in IDLE_SHARDS {
         let target = TargetCluster::start(&ClusterSpec { shards, ..params.cluster }).await?;
         let report = idle_cpu::run(&target, Some(shards), params.idle_duration).await?;
-        values.push(report.percent_a_node);
+        values.push(report.mean_cpu_percent);
         reports.push(report);
     }
     Ok((values, json!(reports)))
@@ -253,8 +253,8 @@ async fn run_idle_cpu(params: &Params) -> Result<Measurements> {
 
 async fn run_failover(params: &Params) -> Result<Measurements> {
     let report = failover::run(&params.cluster, params.failover).await?;
-    let elections = report.calm.elections as f64;
-    Ok((vec![report.again_p50_ms, report.again_max_ms, elections], json!(report)))
+    let elections = report.steady_leadership.elections as f64;
+    Ok((vec![report.recovery_p50_ms, report.recovery_max_ms, elections], json!(report)))
 }
 
 async fn run_cold_start(params: &Params) -> Result<Measurements> {
@@ -290,5 +290,5 @@ async fn run_scalability(params: &Params) -> Result<Measurements> {
     let loads = stored.stages.iter().flat_map(|stage| &stage.loads).chain(&idle_overhead.loads);
     let elections: u64 = loads.map(|load| load.leadership.elections).sum();
     let values = vec![stored.ratio.unwrap_or(f64::NAN), idle_overhead.ratio, elections as f64];
-    Ok((values, json!({"beside": idle_overhead, "stored": stored})))
+    Ok((values, json!({"idle_overhead": idle_overhead, "stored": stored})))
 }

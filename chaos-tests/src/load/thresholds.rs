@@ -133,13 +133,13 @@ pub struct ThresholdResult {
     /// The part of the suite that measures the value.
     pub part: SuitePart,
     /// A description of the measurement.
-    pub measure: &'static str,
+    pub metric: &'static str,
     /// The unit of the target and the measured value.
     pub unit: &'static str,
     /// The performance target.
-    pub bar: Threshold,
+    pub threshold: Threshold,
     /// The measured value, or `None` if the part failed.
-    pub seen: Option<f64>,
+    pub measured: Option<f64>,
     /// Whether the measured value meets the target.
     pub met: bool,
 }
@@ -154,10 +154,10 @@ pub(super) fn evaluate(part: SuitePart, measured: Option<&[f64]>) -> Vec<Thresho
         measured.is_none_or(|measured| measured.len() == rows.len()),
         "expected one measurement per threshold"
     );
-    let threshold = |(i, (part, measure, unit, threshold)): (usize, &ThresholdRow)| {
+    let threshold = |(i, (part, metric, unit, threshold)): (usize, &ThresholdRow)| {
         let measured = measured.map(|measured| measured[i]);
         let met = measured.is_some_and(|measured| threshold.is_met(measured));
-        ThresholdResult { part: *part, measure, unit, bar: *threshold, seen: measured, met }
+        ThresholdResult { part: *part, metric, unit, threshold: *threshold, measured, met }
     };
     rows.into_iter().enumerate().map(threshold).collect()
 }
@@ -176,7 +176,7 @@ mod tests {
         assert!(
             evaluate(SuitePart::Flat, None)
                 .iter()
-                .all(|result| !result.met && result.seen.is_none())
+                .all(|result| !result.met && result.measured.is_none())
         );
         assert!(!evaluate(SuitePart::Idle, Some(&[f64::NAN, 4.1]))[0].met);
     }

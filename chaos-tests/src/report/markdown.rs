@@ -22,9 +22,9 @@ impl RunReport<'_> {
     }
 
     fn write_header(&self, out: &mut String) -> std::fmt::Result {
-        let (metadata, summary) = (&self.about, &self.summary);
+        let (metadata, summary) = (&self.metadata, &self.summary);
         writeln!(out, "# {}: {}\n", metadata.profile, self.outcome)?;
-        writeln!(out, "{}\n", metadata.about)?;
+        writeln!(out, "{}\n", metadata.description)?;
         let meaning = match self.outcome {
             Validity::Valid => "All checks passed.",
             Validity::Unknown => {
@@ -34,10 +34,10 @@ impl RunReport<'_> {
             Validity::Invalid => "The cluster violated at least one guarantee.",
         };
         writeln!(out, "**{meaning}**\n")?;
-        if let Some(reason) = &metadata.cut_short {
+        if let Some(reason) = &metadata.abort_reason {
             writeln!(out, "The run was aborted: {reason}\n")?;
         }
-        for rejection in &metadata.refused {
+        for rejection in &metadata.rejections {
             writeln!(out, "- A valid request was rejected: `{rejection}`")?;
         }
         writeln!(out, "| | |\n|---|---|")?;
@@ -50,7 +50,7 @@ impl RunReport<'_> {
         writeln!(out, "| delivered | {} |", summary.delivered)?;
         writeln!(out, "| live frames received | {} |", summary.live)?;
         writeln!(out, "| devices registered | {} |", summary.registered)?;
-        let [p50, p99, max] = summary.waits_ms;
+        let [p50, p99, max] = summary.accept_latency_ms;
         writeln!(out, "| accept latency | p50 {p50} ms, p99 {p99} ms, max {max} ms |\n")?;
         writeln!(out, "To reproduce this run:\n\n```sh\n{}\n```\n", metadata.command)?;
         writeln!(out, "![Timeline of throughput, latency and faults]({TIMELINE_FILE})\n")?;

@@ -31,7 +31,7 @@ pub struct RunMetadata {
     /// The profile's name.
     pub profile: String,
     /// The profile's description.
-    pub about: String,
+    pub description: String,
     /// The random seed of the run.
     pub seed: u64,
     /// The configured duration of fault injection, in minutes.
@@ -43,9 +43,9 @@ pub struct RunMetadata {
     /// The command line that reproduces the run.
     pub command: String,
     /// The reason why the run was aborted, if it was.
-    pub cut_short: Option<String>,
+    pub abort_reason: Option<String>,
     /// Rejections of valid requests, which a correct relay never returns.
-    pub refused: Vec<String>,
+    pub rejections: Vec<String>,
 }
 
 /// The complete results of a checked run.
@@ -55,7 +55,7 @@ pub struct RunReport<'a> {
     /// The overall result of the run.
     pub outcome: Validity,
     /// The run's profile, seed and other details.
-    pub about: RunMetadata,
+    pub metadata: RunMetadata,
     /// Operation counts and latency statistics.
     pub summary: RunSummary,
     /// The result of each check.
@@ -70,12 +70,12 @@ impl<'a> RunReport<'a> {
     pub fn new(metadata: RunMetadata, history: &'a History, verdict: &'a Verdict) -> Self {
         let outcome = match verdict.validity() {
             Validity::Invalid => Validity::Invalid,
-            _ if !metadata.refused.is_empty() => Validity::Invalid,
-            _ if metadata.cut_short.is_some() => Validity::Unknown,
+            _ if !metadata.rejections.is_empty() => Validity::Invalid,
+            _ if metadata.abort_reason.is_some() => Validity::Unknown,
             outcome => outcome,
         };
         let summary = RunSummary::from_history(history, verdict);
-        Self { outcome, about: metadata, summary, verdict, history }
+        Self { outcome, metadata, summary, verdict, history }
     }
 
     /// Writes the history, verdict, report and timeline to `dir`.
@@ -109,14 +109,14 @@ mod tests {
     fn metadata(abort_reason: Option<&str>) -> RunMetadata {
         RunMetadata {
             profile: "smoke".to_owned(),
-            about: "A test profile.".to_owned(),
+            description: "A test profile.".to_owned(),
             seed: 7,
             minutes: 1.0,
             nodes: 3,
             build: "heliograph".to_owned(),
             command: "chaos run --profile smoke --seed 7".to_owned(),
-            cut_short: abort_reason.map(str::to_owned),
-            refused: Vec::new(),
+            abort_reason: abort_reason.map(str::to_owned),
+            rejections: Vec::new(),
         }
     }
 
@@ -185,7 +185,7 @@ mod tests {
         }
         let verdict: serde_json::Value =
             serde_json::from_slice(&fs::read(dir.path().join(VERDICT_FILE)).unwrap()).unwrap();
-        assert_eq!(verdict["about"]["seed"], 7);
+        assert_eq!(verdict["metadata"]["seed"], 7);
         assert_eq!(verdict["summary"]["accepted"], 2);
         let svg = fs::read_to_string(dir.path().join(TIMELINE_FILE)).unwrap();
         assert!(

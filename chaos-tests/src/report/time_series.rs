@@ -71,7 +71,7 @@ pub struct RunSummary {
     /// The number of devices registered by the background workload.
     pub registered: u64,
     /// The accept latency in milliseconds, as `[p50, p99, max]`.
-    pub waits_ms: [u64; 3],
+    pub accept_latency_ms: [u64; 3],
     /// Downtime statistics of the worst affected mailbox, by kind of fault.
     pub recovery: BTreeMap<String, RecoveryStats>,
 }
@@ -160,7 +160,7 @@ impl RunSummary {
             registered: count(&|operation, phase| {
                 u64::from(phase == Phase::Ok && matches!(operation, Operation::Register { .. }))
             }),
-            waits_ms: [latencies.p50, latencies.p99, latencies.max]
+            accept_latency_ms: [latencies.p50, latencies.p99, latencies.max]
                 .map(|wait| wait.as_millis() as u64),
             recovery: pauses
                 .into_iter()

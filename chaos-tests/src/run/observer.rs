@@ -161,7 +161,7 @@ pub(super) fn scan_log(
         lines += 1;
         if is_error_or_panic(line) {
             let matched = expected.iter().find(|expected| line.contains(&expected.contains));
-            let expected = matched.map(|expected| expected.because.clone());
+            let expected = matched.map(|expected| expected.reason.clone());
             // Most faults can cost a node its quorum. The liveness check decides
             // whether the cluster was unavailable when it should not have been.
             let is_quorum_alarm = line.contains("kind=quorum-lost");
@@ -208,8 +208,8 @@ mod tests {
         let path = dir.path().join("log");
         fs::write(&path, "t INFO m: a\nt ERROR m: disk is full\nt ERROR m: other\n").unwrap();
         let recorder = Recorder::new(Instant::now());
-        let because = "disks were filled".to_owned();
-        let expected = [ExpectedError { contains: "full".to_owned(), because }];
+        let reason = "disks were filled".to_owned();
+        let expected = [ExpectedError { contains: "full".to_owned(), reason }];
         scan_log(3, &path, &expected, &recorder).unwrap();
         let check = crate::checker::logs::check(&recorder.history());
         assert_eq!((check.checked_count, check.anomaly_count, check.repeat_count), (3, 1, 1));

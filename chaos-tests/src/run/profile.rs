@@ -42,7 +42,8 @@ pub struct Profile {
     /// A short name for the profile.
     pub name: String,
     /// A one-line description of the profile.
-    pub about: String,
+    #[serde(alias = "about")]
+    pub description: String,
     /// The number of nodes: 3 or 5.
     #[serde(default = "default_nodes")]
     pub nodes: u16,
@@ -52,21 +53,21 @@ pub struct Profile {
     /// The duration of fault injection, in minutes. Every step runs at least once.
     pub minutes: f64,
     /// The default duration of a step's faults.
-    #[serde(deserialize_with = "deserialize_duration")]
-    pub hold: Duration,
+    #[serde(deserialize_with = "deserialize_duration", alias = "hold")]
+    pub fault_duration: Duration,
     /// The fault-free time between two steps.
-    #[serde(deserialize_with = "deserialize_duration")]
-    pub quiet: Duration,
+    #[serde(deserialize_with = "deserialize_duration", alias = "quiet")]
+    pub step_interval: Duration,
     /// The time after each fault during which downtime is measured.
     #[serde(deserialize_with = "deserialize_duration")]
     pub window: Duration,
     /// The longest downtime allowed for any mailbox while a quorum is available.
-    #[serde(deserialize_with = "deserialize_duration")]
-    pub pause_max: Duration,
+    #[serde(deserialize_with = "deserialize_duration", alias = "pause-max")]
+    pub max_downtime: Duration,
     /// The memory in MiB that a node may use at the end in addition to twice its baseline. It
     /// covers caches and the last hour's message ids.
-    #[serde(default = "default_memory_slack_mib")]
-    pub memory_more_mib: u32,
+    #[serde(default = "default_memory_slack_mib", alias = "memory-more-mib")]
+    pub memory_slack_mib: u32,
     /// Whether disk faults can be injected.
     #[serde(default)]
     pub faulty_disks: bool,
@@ -100,10 +101,11 @@ pub struct WorkloadProfile {
     /// The number of senders per mailbox.
     pub senders: u32,
     /// The interval between a sender's messages.
-    #[serde(deserialize_with = "deserialize_duration")]
-    pub pace: Duration,
+    #[serde(deserialize_with = "deserialize_duration", alias = "pace")]
+    pub send_interval: Duration,
     /// The number of messages after which a client switches to another node.
-    pub moves_every: u32,
+    #[serde(alias = "moves-every")]
+    pub messages_per_node: u32,
     /// The number of live streams.
     pub streams: u32,
     /// The number of devices registered per second.
@@ -117,7 +119,8 @@ pub struct ExpectedError {
     /// A substring that identifies the log line.
     pub contains: String,
     /// The reason why the error is expected.
-    pub because: String,
+    #[serde(alias = "because")]
+    pub reason: String,
 }
 
 /// A set of faults that are active at the same time and then recovered.
@@ -126,13 +129,13 @@ pub struct ExpectedError {
 pub struct Step {
     /// The faults, injected in order. Each targets nodes that earlier faults in the step did not.
     pub faults: Vec<FaultSpec>,
-    /// The duration of the faults. Defaults to the profile's `hold`.
-    #[serde(default, deserialize_with = "deserialize_optional_duration")]
-    pub hold: Option<Duration>,
+    /// The duration of the faults. Defaults to the profile's `fault-duration`.
+    #[serde(default, deserialize_with = "deserialize_optional_duration", alias = "hold")]
+    pub fault_duration: Option<Duration>,
     /// The number of times that each fault must be installed for the run to pass. Use 0 for faults
     /// that some machines cannot inject.
-    #[serde(default = "default_times")]
-    pub times: u32,
+    #[serde(default = "default_min_count", alias = "times")]
+    pub min_count: u32,
 }
 
 /// A fault in a profile, whose target nodes are chosen at run time.
@@ -202,11 +205,13 @@ pub enum FaultSpec {
         rules: String,
     },
     /// Kills a node and corrupts one of its files.
-    Damage {
+    #[serde(alias = "damage")]
+    Corrupt {
         /// The node to target. Must select a single node.
         target: NodeSelector,
         /// The kind of corruption.
-        how: CorruptionKind,
+        #[serde(alias = "how")]
+        corruption: CorruptionKind,
     },
     /// Deletes the blob files of running nodes, one node at a time.
     LoseBlobs {
@@ -272,7 +277,8 @@ pub enum NodeSelector {
     /// All nodes.
     All,
     /// The node that joined earlier in this step.
-    Newcomer,
+    #[serde(alias = "newcomer")]
+    NewNode,
 }
 
 /// The shape of a network partition.
@@ -369,7 +375,7 @@ impl Profile {
         for step in &self.step {
             for spec in &step.faults {
                 let count = required_faults.entry(spec.kind()).or_default();
-                *count = (*count).max(step.times);
+                *count = (*count).max(step.min_count);
             }
         }
         let to_requirement =
@@ -377,8 +383,8 @@ impl Profile {
         Expectation {
             nodes: usize::from(self.nodes),
             window: self.window,
-            max_downtime: self.pause_max,
-            memory_slack: u64::from(self.memory_more_mib) << 20,
+            max_downtime: self.max_downtime,
+            memory_slack: u64::from(self.memory_slack_mib) << 20,
             require_all_checks: true,
             required_faults: required_faults.into_iter().map(to_requirement).collect(),
         }
@@ -389,8 +395,8 @@ impl Profile {
         let WorkloadProfile {
             mailboxes,
             senders,
-            pace: send_interval,
-            moves_every: messages_per_node,
+            send_interval,
+            messages_per_node,
             streams,
             registrations,
         } = self.workload;
@@ -411,7 +417,7 @@ impl Profile {
         self.step
             .iter()
             .flat_map(|step| &step.faults)
-            .any(|spec| matches!(spec, FaultSpec::Damage { .. }))
+            .any(|spec| matches!(spec, FaultSpec::Corrupt { .. }))
     }
 
     /// Returns `true` if any step adds a node.
@@ -423,7 +429,7 @@ impl Profile {
     }
 
     /// Returns whether nodes connect to each other directly or through proxies.
-    pub fn wiring(&self) -> PeerNetwork {
+    pub fn peer_network(&self) -> PeerNetwork {
         if self.proxied_links { PeerNetwork::Proxied } else { PeerNetwork::Direct }
     }
 }
@@ -458,7 +464,7 @@ impl FaultSpec {
             Self::Strobe { .. } => "strobe",
             Self::PowerCut { .. } => "power-cut",
             Self::Disk { .. } => "disk",
-            Self::Damage { .. } => "damage",
+            Self::Corrupt { .. } => "corrupt",
             Self::LoseBlobs { .. } => "lose-blobs",
             Self::LoseDisk { .. } => "lose-disk",
             Self::Join {} => "join",
@@ -482,7 +488,7 @@ fn default_nodes() -> u16 {
     3
 }
 
-fn default_times() -> u32 {
+fn default_min_count() -> u32 {
     1
 }
 
@@ -516,7 +522,10 @@ mod tests {
         for (name, _) in BUILT_IN_PROFILES {
             let profile = Profile::load(name).unwrap();
             assert_eq!(profile.name, name);
-            assert!(profile.about.len() > 20 && profile.expectation().require_all_checks, "{name}");
+            assert!(
+                profile.description.len() > 20 && profile.expectation().require_all_checks,
+                "{name}"
+            );
             assert!(
                 profile
                     .expectation()
@@ -525,6 +534,33 @@ mod tests {
                     .any(|to_requirement| to_requirement.min_count > 0),
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn old_key_names_are_still_accepted() {
+        let renames = [
+            ("description =", "about ="),
+            ("fault-duration =", "hold ="),
+            ("step-interval =", "quiet ="),
+            ("max-downtime =", "pause-max ="),
+            ("memory-slack-mib =", "memory-more-mib ="),
+            ("send-interval =", "pace ="),
+            ("messages-per-node =", "moves-every ="),
+            ("reason =", "because ="),
+            ("min-count =", "times ="),
+            ("corruption =", "how ="),
+            ("bytes-per-second =", "rate-bytes ="),
+            (r#"kind = "corrupt""#, r#"kind = "damage""#),
+            (r#""stale-page""#, r#""stale-chunk""#),
+            (r#""new-node""#, r#""newcomer""#),
+            (r#"build = "old""#, r#"build = "first""#),
+            (r#"build = "new""#, r#"build = "second""#),
+        ];
+        for (name, text) in BUILT_IN_PROFILES {
+            let old_text =
+                renames.iter().fold(text.to_owned(), |text, (new, old)| text.replace(new, old));
+            assert_eq!(toml::from_str::<Profile>(&old_text).unwrap(), Profile::load(name).unwrap());
         }
     }
 
@@ -547,7 +583,7 @@ mod tests {
         let text =
             load_error(&|text| text.replace("kind = \"kill\", target = \"leader\"", leave_spec));
         assert!(text.contains("add a join before the leave"), "{text}");
-        let text = load_error(&|text| text.replace("hold = \"", "hold = \"x"));
+        let text = load_error(&|text| text.replace("fault-duration = \"", "fault-duration = \"x"));
         assert!(text.contains("invalid duration"), "{text}");
     }
 }

@@ -184,7 +184,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
             true => DiskMode::Faulty { seed: config.seed },
             false => DiskMode::Real,
         },
-        peer_network: profile.wiring(),
+        peer_network: profile.peer_network(),
         impairment: Impairment::default(),
         clocks: match profile.faulty_clocks && clock::find_libfaketime().is_some() {
             true => ClockMode::Faulty,
@@ -275,7 +275,7 @@ impl<W: ProgressListener> Runner<'_, W> {
             }
             let (index, mut rng) = schedule.next_step();
             self.run_step(&profile.step[index], &mut rng).await?;
-            self.run_traffic(profile.quiet).await?;
+            self.run_traffic(profile.step_interval).await?;
         }
     }
 
@@ -283,17 +283,17 @@ impl<W: ProgressListener> Runner<'_, W> {
         let leader = self.cluster.status().await.ok().and_then(|status| status.metadata_leader());
         let nodes = self.config.profile.nodes;
         let mut picker = NodePicker { nodes, leader, targeted: Vec::new(), joined: None };
-        let hold = step.hold.unwrap_or(self.config.profile.hold);
+        let fault_duration = step.fault_duration.unwrap_or(self.config.profile.fault_duration);
         let (mut recoveries, mut corrupted) = (Vec::<Fault>::new(), Vec::new());
         for spec in &step.faults {
             let faults = schedule::resolve_faults(spec, &mut picker, rng);
             let count = faults.len();
             for (i, fault) in faults.into_iter().enumerate() {
                 if i > 0 {
-                    self.wait(hold / count as u32).await;
+                    self.wait(fault_duration / count as u32).await;
                 }
-                if let (FaultSpec::Damage { .. }, Fault::Damage { node, .. }) = (spec, &fault) {
-                    self.prepare_corruption(*node, hold).await?;
+                if let (FaultSpec::Corrupt { .. }, Fault::Corrupt { node, .. }) = (spec, &fault) {
+                    self.prepare_corruption(*node, fault_duration).await?;
                     corrupted.push(*node);
                 }
                 let recovery = schedule::recovery_for(&fault);
@@ -306,7 +306,7 @@ impl<W: ProgressListener> Runner<'_, W> {
             }
         }
         if !schedule::is_rolling(step) {
-            self.wait(hold).await;
+            self.wait(fault_duration).await;
         }
         for recovery in schedule::order_recoveries(recoveries) {
             self.inject(recovery).await;
@@ -329,11 +329,11 @@ impl<W: ProgressListener> Runner<'_, W> {
         self.cluster.wait_healthy(REPAIR_TIMEOUT).await
     }
 
-    /// Copies a node's files, lets it run for `hold` and kills it. The copy provides the old
-    /// content for a stale chunk.
-    async fn prepare_corruption(&mut self, node: u16, hold: Duration) -> Result<()> {
+    /// Copies a node's files, lets it run for `fault_duration` and kills it. The copy provides the old
+    /// content for a stale page.
+    async fn prepare_corruption(&mut self, node: u16, fault_duration: Duration) -> Result<()> {
         self.nemesis.snapshot_files(&self.cluster, node)?;
-        self.wait(hold).await;
+        self.wait(fault_duration).await;
         self.inject(Fault::Kill { nodes: vec![node] }).await;
         Ok(())
     }

@@ -63,7 +63,7 @@ impl NodePicker {
             NodeSelector::One => 1,
             NodeSelector::Minority => usize::from((self.nodes - 1) / 2),
             NodeSelector::All => candidates.len(),
-            NodeSelector::Newcomer => {
+            NodeSelector::NewNode => {
                 candidates = self.joined.into_iter().collect();
                 1
             }
@@ -143,9 +143,9 @@ pub(super) fn resolve_faults(
         FaultSpec::Leave { target } => {
             return choose(*target, rng).into_iter().map(|node| Fault::Leave { node }).collect();
         }
-        FaultSpec::Damage { target, how } => {
+        FaultSpec::Corrupt { target, corruption } => {
             let seed = rng.random();
-            let corrupt = |node| Fault::Damage { node, how: *how, seed };
+            let corrupt = |node| Fault::Corrupt { node, corruption: *corruption, seed };
             return choose(*target, rng).into_iter().map(corrupt).collect();
         }
         FaultSpec::Upgrade { build } => {
@@ -183,7 +183,7 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
         Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
             Some(Fault::Restart { nodes: nodes.clone() })
         }
-        Fault::Stop { node } | Fault::Damage { node, .. } => {
+        Fault::Stop { node } | Fault::Corrupt { node, .. } => {
             Some(Fault::Restart { nodes: vec![*node] })
         }
         Fault::LoseDisk { node } => Some(Fault::Replace { node: *node }),
@@ -424,7 +424,7 @@ mod tests {
             &mut rng(1),
         );
         assert_eq!(all, [Fault::Kill { nodes: vec![1, 2, 3] }]);
-        let build = crate::faults::Build::Second;
+        let build = crate::faults::Build::New;
         let upgrades = resolve_faults(&FaultSpec::Upgrade { build }, &mut picker(3), &mut rng(1));
         assert_eq!(upgrades.len(), 3);
         assert!(upgrades.iter().all(|upgrade| recovery_for(upgrade).is_none()));
@@ -443,7 +443,7 @@ mod tests {
     fn joined_node_leaves_after_removed_node_rejoins() {
         let (mut rng, mut picker) = (rng(1), picker(3));
         let leave = FaultSpec::Leave { target: NodeSelector::Leader };
-        let kill = FaultSpec::Kill { target: NodeSelector::Newcomer };
+        let kill = FaultSpec::Kill { target: NodeSelector::NewNode };
         let specs = [FaultSpec::Join {}, leave, kill];
         let injected: Vec<Fault> =
             specs.iter().flat_map(|spec| resolve_faults(spec, &mut picker, &mut rng)).collect();
@@ -451,6 +451,6 @@ mod tests {
         assert_eq!(injected, [join(4), leave(2), Fault::Kill { nodes: vec![4] }]);
         let recoveries = order_recoveries(injected.iter().filter_map(recovery_for).collect());
         assert_eq!(recoveries, [Fault::Restart { nodes: vec![4] }, join(2), leave(4)]);
-        assert!(picker.choose(NodeSelector::Newcomer, &mut rng).contains(&4));
+        assert!(picker.choose(NodeSelector::NewNode, &mut rng).contains(&4));
     }
 }

@@ -34,7 +34,7 @@ fn traffic(protocol: ClientTransport) -> TrafficConfig {
 /// mailbox is not emptied.
 fn assert_report_valid(report: &LoadReport) -> Result<()> {
     ensure!(report.accepted > 0 && report.accept.count == report.accepted, "{report:?}");
-    ensure!(report.refused.is_empty() && report.out_of_order == 0, "{report:?}");
+    ensure!(report.rejected.is_empty() && report.out_of_order == 0, "{report:?}");
     ensure!(report.deliver.count > 0 && report.written_bytes_per_message > 0.0, "{report:?}");
     Ok(())
 }

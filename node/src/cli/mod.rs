@@ -44,7 +44,7 @@ use crate::{
     serve::ServeArgs,
 };
 
-/// The text printed by `--version`. `chaos mutants` checks for the `+injected-bugs` suffix.
+/// The text printed by `--version`. `chaos injected-bugs` checks for the `+injected-bugs` suffix.
 const VERSION: &str = if cfg!(feature = "injected-bugs") {
     concat!(env!("CARGO_PKG_VERSION"), "+injected-bugs")
 } else {

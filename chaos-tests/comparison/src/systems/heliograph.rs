@@ -277,7 +277,7 @@ fn parse_report(name: String, report: &Value) -> Option<LoadResult> {
         })
     };
     let nodes = report["nodes"].as_array()?.iter().map(|node| node["cores"].as_f64());
-    let rejected = report["refused"].as_object()?.values().map(Value::as_u64);
+    let rejected = report["rejected"].as_object()?.values().map(Value::as_u64);
     Some(LoadResult {
         name,
         accepted_per_second: report["accepted_per_second"].as_f64()?,

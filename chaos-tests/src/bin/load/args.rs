@@ -36,8 +36,8 @@ pub(crate) struct Cli {
     client: ClientProtocol,
     /// One-way network delay between the new cluster's nodes in milliseconds, to simulate distant
     /// zones
-    #[arg(long, global = true, default_value_t = 0, value_name = "MS")]
-    apart: u32,
+    #[arg(long, alias = "apart", global = true, default_value_t = 0, value_name = "MS")]
+    link_delay_ms: u32,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -48,10 +48,10 @@ impl Cli {
         let shards = self.shards.unwrap_or(self.nodes.max(3));
         let radios = matches!(
             self.command,
-            Command::Idle { who: ClientKind::Radios, .. } | Command::Entities { .. }
+            Command::Idle { client_kind: ClientKind::Radios, .. } | Command::Entities { .. }
         );
-        let Self { nodes, client, apart, .. } = *self;
-        ClusterSpec { nodes, shards, client, radios, link_delay_ms: apart }
+        let Self { nodes, client, link_delay_ms, .. } = *self;
+        ClusterSpec { nodes, shards, client, radios, link_delay_ms }
     }
 }
 
@@ -89,11 +89,11 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 10_000)]
         connections: u32,
         /// Kind of client to connect
-        #[arg(long, value_enum, default_value_t = ClientKind::Devices)]
-        who: ClientKind,
+        #[arg(long, alias = "who", value_enum, default_value_t = ClientKind::Devices)]
+        client_kind: ClientKind,
         /// Nodes to connect to
-        #[arg(long, value_enum, default_value_t = Distribution::First)]
-        at: Distribution,
+        #[arg(long, alias = "at", value_enum, default_value_t = Distribution::First)]
+        distribution: Distribution,
         /// Time to hold the connections, in seconds. Connections are pinged every 25 to 45 s
         /// (radios every 15 s)
         #[arg(long, default_value_t = 60)]
@@ -120,8 +120,8 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 1_908, value_parser = value_parser!(u32).range(1..=2_048))]
         mib: u32,
         /// Number of 1 MiB chunks in flight
-        #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
-        at_once: u32,
+        #[arg(long, alias = "at-once", default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
+        concurrency: u32,
     },
     /// Measure the CPU usage of an idle cluster
     IdleCpu {
@@ -144,8 +144,8 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 1_000)]
         baseline: u64,
         /// Number of mailboxes that hold the backlog. The load uses other mailboxes
-        #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
-        stored_in: u32,
+        #[arg(long, alias = "stored-in", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
+        backlog_mailboxes: u32,
         /// Seconds to wait before measuring memory. Should exceed the 30 s checkpoint interval
         #[arg(long, default_value_t = 40)]
         settle: u64,
@@ -156,7 +156,8 @@ pub(crate) enum Command {
         closed: ClosedLoopFlags,
     },
     /// Compare closed-loop throughput with and without idle connections, in alternating runs
-    Beside {
+    #[command(alias = "beside")]
+    IdleOverhead {
         /// Number of idle connections
         #[arg(long, default_value_t = 10_000)]
         idle_connections: u32,
@@ -187,14 +188,14 @@ pub(crate) enum Command {
     /// startup time
     Entities {
         /// Number of concurrent updates, each to a different entity
-        #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
-        at_once: u32,
+        #[arg(long, alias = "at-once", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
+        concurrency: u32,
         /// Duration of each load run in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
         /// Number of entities to store, and also of messages. Use 0 to measure only rates
-        #[arg(long, default_value_t = 1_000_000)]
-        kept: u64,
+        #[arg(long, alias = "kept", default_value_t = 1_000_000)]
+        stored_count: u64,
         /// Number of node restarts to time for each kind of data
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         starts: u32,
@@ -234,8 +235,8 @@ pub(crate) struct SuiteArgs {
     #[command(flatten)]
     traffic: TrafficFlags,
     /// Duration in seconds of the run that measures bytes and CPU time per message
-    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
-    long: u64,
+    #[arg(long, alias = "long", default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
+    long_run_seconds: u64,
     /// Number of idle connections
     #[arg(long, default_value_t = 10_000)]
     connections: u32,
@@ -260,7 +261,7 @@ impl SuiteArgs {
             parts: self.parts,
             runs: self.runs,
             traffic: self.traffic.into_config(),
-            long_run_duration: Duration::from_secs(self.long),
+            long_run_duration: Duration::from_secs(self.long_run_seconds),
             connections: self.connections,
             idle_duration: Duration::from_secs(self.idle_seconds),
             failover: failover::Params { kills: self.kills, ..failover::Params::DEFAULT },
@@ -276,8 +277,8 @@ impl SuiteArgs {
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct TrafficFlags {
     /// Transport that clients use to reach the relay
-    #[arg(long, value_enum, default_value_t = traffic::ClientTransport::Ws)]
-    over: traffic::ClientTransport,
+    #[arg(long, alias = "over", value_enum, default_value_t = traffic::ClientTransport::Ws)]
+    transport: traffic::ClientTransport,
     /// Number of recipient mailboxes, used round-robin
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
@@ -295,7 +296,7 @@ pub(crate) struct TrafficFlags {
 impl TrafficFlags {
     pub(crate) fn into_config(self) -> traffic::TrafficConfig {
         traffic::TrafficConfig {
-            transport: self.over,
+            transport: self.transport,
             mailboxes: self.mailboxes,
             content_bytes: self.content_bytes,
             warm_up: Duration::from_secs(self.warm_up),
@@ -360,13 +361,13 @@ pub(crate) struct FailoverFlags {
     #[arg(long, default_value_t = failover::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
     /// Seconds of steady load before each kill, during which no node should be declared dead
-    #[arg(long, default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
-    calm: u64,
+    #[arg(long, alias = "calm", default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
+    steady_seconds: u64,
 }
 
 impl FailoverFlags {
     pub(crate) fn into_params(self) -> failover::Params {
-        let steady_period = Duration::from_secs(self.calm);
+        let steady_period = Duration::from_secs(self.steady_seconds);
         failover::Params { kills: self.kills, rate: self.rate, steady_period }
     }
 }

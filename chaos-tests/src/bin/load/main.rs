@@ -49,7 +49,7 @@ async fn run(cli: Cli) -> Result<String> {
             to_pretty_json(&cold_start::run(&spec, cold.into_params()).await?)
         }
         Command::Kill { kill } => to_pretty_json(&failover::run(&spec, kill.into_params()).await?),
-        Command::Entities { at_once: concurrency, seconds, kept: stored_count, starts } => {
+        Command::Entities { concurrency, seconds, stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
             to_pretty_json(&entities::run(&spec, params).await?)
@@ -91,7 +91,7 @@ async fn run_on_target(cli: Cli) -> Result<String> {
             to_pretty_json(&open_loop::run(&target, params).await?)
         }
         Command::Sweep { rates, plot, traffic } => run_sweep(&target, rates, traffic, plot).await,
-        Command::Idle { connections, who: client_kind, at: distribution, seconds } => {
+        Command::Idle { connections, client_kind, distribution, seconds } => {
             let hold_time = Duration::from_secs(seconds);
             let params = idle_memory::Params { connections, client_kind, distribution, hold_time };
             to_pretty_json(&idle_memory::run(&target, params).await?)
@@ -101,26 +101,26 @@ async fn run_on_target(cli: Cli) -> Result<String> {
                 calls::Params { pairs, rate, bytes, duration: Duration::from_secs(seconds) };
             to_pretty_json(&calls::run(&target, params).await?)
         }
-        Command::File { mib, at_once } => {
-            let params = file_transfer::Params { mib, at_once };
+        Command::File { mib, concurrency } => {
+            let params = file_transfer::Params { mib, concurrency };
             to_pretty_json(&file_transfer::run(&target, params).await?)
         }
         Command::IdleCpu { seconds } => {
             let shards = cli.cluster.is_none().then_some(cli.cluster_spec().shards);
             to_pretty_json(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
         }
-        Command::Stored { messages, baseline, stored_in, settle, runs, closed } => {
+        Command::Stored { messages, baseline, backlog_mailboxes, settle, runs, closed } => {
             let params = stored_messages::Params {
                 baseline,
                 messages,
-                mailboxes: stored_in,
+                mailboxes: backlog_mailboxes,
                 settle_delay: Duration::from_secs(settle),
                 runs,
                 load: closed.into_params(),
             };
             to_pretty_json(&stored_messages::run(&target, params).await?)
         }
-        Command::Beside { idle_connections: connections, runs, closed } => {
+        Command::IdleOverhead { idle_connections: connections, runs, closed } => {
             let params = idle_overhead::Params { connections, runs, load: closed.into_params() };
             to_pretty_json(&idle_overhead::run(&target, params).await?)
         }

@@ -10,7 +10,7 @@ use crate::{
 /// Checks that each message was accepted or definitely rejected before its sender gave up. Senders
 /// retry for longer than any fault lasts. Counts completed sends.
 pub fn check(history: &History) -> CheckResult {
-    let mut result = CheckResult::new("answered");
+    let mut result = CheckResult::new("completion");
     let mut in_flight: BTreeMap<MessageNumber, MailboxNumber> = BTreeMap::new();
     for event in &history.events {
         let Operation::Send { mailbox, message, .. } = &event.operation else { continue };

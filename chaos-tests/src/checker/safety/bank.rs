@@ -10,7 +10,7 @@ use crate::{
 /// Checks that each account's debits match the recorded spending, and that each debit was refunded
 /// exactly once. Counts refunds.
 pub fn check(history: &History) -> CheckResult {
-    let mut result = CheckResult::new("sums");
+    let mut result = CheckResult::new("bank");
     // Track the minimum and maximum that each account may have spent.
     let mut spent: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     for event in &history.events {

@@ -13,7 +13,7 @@ use crate::{
 /// Checks that no sequence number of a priority is delivered twice within one read. Counts
 /// deliveries.
 pub fn check(history: &History) -> CheckResult {
-    let mut result = CheckResult::new("once");
+    let mut result = CheckResult::new("duplicates");
     let mut seen: HashSet<(ReadId, u8, u64)> = HashSet::new();
     for event in &history.events {
         let Operation::Deliver { mailbox, read_id, priority, seq, .. } = event.operation else {

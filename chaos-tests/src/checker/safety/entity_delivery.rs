@@ -10,7 +10,7 @@ use crate::{
 /// Checks that the final list contains each valid invitation exactly once, and no expired or
 /// rejected ones. Counts the successfully created invitations that were handled correctly.
 pub fn check(history: &History) -> CheckResult {
-    let mut result = CheckResult::new("told");
+    let mut result = CheckResult::new("entity-delivery");
     let mut created: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();
     for event in &history.events {
         match &event.operation {

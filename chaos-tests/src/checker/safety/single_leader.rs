@@ -17,7 +17,7 @@ const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Checks that no node claims to lead a group once a newer term's leader has been known for
 /// `STALE_LEADER_GRACE_PERIOD`. Counts leadership claims.
 pub fn check(history: &History) -> CheckResult {
-    let mut result = CheckResult::new("owner");
+    let mut result = CheckResult::new("single-leader");
     // For each group, record the terms that had a leader and when each was first observed.
     let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
     for Event { at, operation, .. } in &history.events {

@@ -59,7 +59,7 @@ pub struct EntitiesReport {
     /// The comparisons with one request in flight and with many.
     pub loads: Vec<ThroughputComparison>,
     /// The footprints of stored messages and of stored entities.
-    pub kept: Vec<StorageFootprint>,
+    pub storage: Vec<StorageFootprint>,
 }
 
 /// A comparison of message sends and entity updates over REST, at one level of concurrency.
@@ -70,13 +70,13 @@ pub struct ThroughputComparison {
     /// Messages accepted per second.
     pub messages_per_second: f64,
     /// Entity updates completed per second.
-    pub changes_per_second: f64,
+    pub updates_per_second: f64,
     /// The latency until a message was accepted.
     pub message: LatencySummary,
     /// The latency of an entity update.
-    pub change: LatencySummary,
+    pub update: LatencySummary,
     /// The median update latency divided by the median message latency.
-    pub times_as_long: f64,
+    pub latency_ratio: f64,
     /// The update rate divided by the message rate.
     pub rate_ratio: f64,
 }
@@ -95,15 +95,15 @@ pub enum DataKind {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StorageFootprint {
     /// The kind of data that was stored.
-    pub what: DataKind,
+    pub kind: DataKind,
     /// The number of stored items.
     pub count: u64,
     /// The time taken to create the items, in seconds.
     pub fill_seconds: f64,
     /// The highest resident memory of any node before the items were created, in MiB.
-    pub fresh_mib_most: f64,
+    pub max_baseline_mib: f64,
     /// The highest resident memory of any node after it had stored the items and settled, in MiB.
-    pub resident_mib_most: f64,
+    pub max_resident_mib: f64,
     /// The median time for a gracefully stopped node to become ready again, in seconds.
     pub start_seconds: f64,
 }
@@ -131,7 +131,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<EntitiesReport> {
             footprints.push(measure_footprint(options.clone(), &issuer, kind, params).await?);
         }
     }
-    Ok(EntitiesReport { loads, kept: footprints })
+    Ok(EntitiesReport { loads, storage: footprints })
 }
 
 async fn compare_throughput(
@@ -154,15 +154,15 @@ async fn compare_throughput(
     let messages = closed_loop::run(target, closed_params).await?;
     let change_latency =
         measure_changes(target.endpoints(), issuer, in_flight, (warm_up, duration)).await?;
-    let changes_per_second = change_latency.count as f64 / duration.as_secs_f64();
+    let updates_per_second = change_latency.count as f64 / duration.as_secs_f64();
     Ok(ThroughputComparison {
         in_flight,
         messages_per_second: messages.accepted_per_second,
-        changes_per_second,
+        updates_per_second,
         message: messages.accept,
-        change: change_latency,
-        times_as_long: change_latency.p50_ms / messages.accept.p50_ms,
-        rate_ratio: changes_per_second / messages.accepted_per_second,
+        update: change_latency,
+        latency_ratio: change_latency.p50_ms / messages.accept.p50_ms,
+        rate_ratio: updates_per_second / messages.accepted_per_second,
     })
 }
 
@@ -249,11 +249,11 @@ async fn measure_footprint(
     cluster.stop().await?;
     let (count, start_seconds) = (params.stored_count, median(starts));
     Ok(StorageFootprint {
-        what: kind,
+        kind,
         count,
         fill_seconds,
-        fresh_mib_most: baseline_mib,
-        resident_mib_most: settled_mib,
+        max_baseline_mib: baseline_mib,
+        max_resident_mib: settled_mib,
         start_seconds,
     })
 }

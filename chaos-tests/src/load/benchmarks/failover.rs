@@ -65,11 +65,11 @@ pub struct Failover {
     /// The id of the killed node.
     pub node: u16,
     /// The number of groups that the node led.
-    pub led: u32,
+    pub groups_led: u32,
     /// Milliseconds from the kill until every mailbox had accepted a message again.
-    pub again_ms: f64,
+    pub recovery_ms: f64,
     /// The number of mailboxes that accepted no message before the node was restarted.
-    pub never: usize,
+    pub unrecovered_mailboxes: usize,
 }
 
 /// The results of the failover benchmark.
@@ -82,13 +82,13 @@ pub struct FailoverReport {
     /// The number of accepted messages, all of which were delivered.
     pub accepted: u64,
     /// The median failover time, in milliseconds.
-    pub again_p50_ms: f64,
+    pub recovery_p50_ms: f64,
     /// The longest failover time, in milliseconds.
-    pub again_max_ms: f64,
+    pub recovery_max_ms: f64,
     /// The total duration of the fault-free periods, in seconds.
-    pub calm_seconds: f64,
+    pub steady_seconds: f64,
     /// Leadership changes during the fault-free periods.
-    pub calm: LeadershipChanges,
+    pub steady_leadership: LeadershipChanges,
     /// The result of each kill.
     pub kills: Vec<Failover>,
 }
@@ -135,17 +135,17 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
     ensure!(verdict.passed() && report.missing == 0, "{verdict}");
     let failovers = find_failovers(&recorder.history());
     // Fail explicitly, because a mailbox that never recovered would not show in the failover times.
-    let unrecovered = failovers.iter().find(|kill| kill.never > 0);
+    let unrecovered = failovers.iter().find(|kill| kill.unrecovered_mailboxes > 0);
     ensure!(unrecovered.is_none(), "some mailboxes did not recover after a kill: {unrecovered:?}");
-    let recovery_ms = || failovers.iter().map(|kill| kill.again_ms);
+    let recovery_ms = || failovers.iter().map(|kill| kill.recovery_ms);
     Ok(FailoverReport {
         shards: spec.shards,
         rate: params.rate,
         accepted: report.accepted,
-        again_p50_ms: median(recovery_ms()),
-        again_max_ms: recovery_ms().fold(0.0, f64::max),
-        calm_seconds: (params.steady_period * params.kills).as_secs_f64(),
-        calm: steady_changes,
+        recovery_p50_ms: median(recovery_ms()),
+        recovery_max_ms: recovery_ms().fold(0.0, f64::max),
+        steady_seconds: (params.steady_period * params.kills).as_secs_f64(),
+        steady_leadership: steady_changes,
         kills: failovers,
     })
 }
@@ -163,16 +163,16 @@ fn find_failovers(history: &History) -> Vec<Failover> {
         })
         .collect();
     let mut failovers = Vec::new();
-    for (i, (at, fault, hit)) in faults.iter().enumerate() {
+    for (i, (at, fault, target)) in faults.iter().enumerate() {
         let Fault::Kill { nodes } = fault else { continue };
         let until = faults.get(i + 1).map_or(Duration::MAX, |(at, ..)| *at);
         let recovery = recovery_times(history, *at, until);
         let slowest = recovery.values().flatten().max().copied().unwrap_or_default();
         failovers.push(Failover {
             node: nodes.first().copied().unwrap_or_default(),
-            led: hit.iter().map(|hit| hit.leader_count).sum(),
-            again_ms: slowest.as_secs_f64() * 1000.0,
-            never: recovery.values().filter(|recovery| recovery.is_none()).count(),
+            groups_led: target.iter().map(|target| target.leader_count).sum(),
+            recovery_ms: slowest.as_secs_f64() * 1000.0,
+            unrecovered_mailboxes: recovery.values().filter(|recovery| recovery.is_none()).count(),
         });
     }
     failovers
@@ -218,8 +218,8 @@ mod tests {
         let [kill] = find_failovers(&writer.build())[..] else {
             panic!("expected exactly one failover")
         };
-        assert!((360.0..420.0).contains(&kill.again_ms), "{kill:?}");
-        assert_eq!((kill.node, kill.never), (2, 0));
+        assert!((360.0..420.0).contains(&kill.recovery_ms), "{kill:?}");
+        assert_eq!((kill.node, kill.unrecovered_mailboxes), (2, 0));
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
         let [kill] = find_failovers(&writer.build())[..] else {
             panic!("expected exactly one failover")
         };
-        assert_eq!(kill.never, 1);
+        assert_eq!(kill.unrecovered_mailboxes, 1);
     }
 
     #[test]
@@ -245,6 +245,6 @@ mod tests {
         let [kill] = find_failovers(&writer.build())[..] else {
             panic!("expected exactly one failover")
         };
-        assert!(kill.again_ms >= 500.0, "{kill:?}");
+        assert!(kill.recovery_ms >= 500.0, "{kill:?}");
     }
 }

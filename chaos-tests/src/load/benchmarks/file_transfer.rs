@@ -30,7 +30,7 @@ pub struct Params {
     /// The file size, in MiB.
     pub mib: u32,
     /// The number of 1 MiB chunks in flight. All are uploaded to the first node.
-    pub at_once: u32,
+    pub concurrency: u32,
 }
 
 /// The duration and speed of transferring the whole file.
@@ -47,7 +47,7 @@ pub struct Throughput {
 pub struct FileTransferReport {
     /// The parameters of the run.
     #[serde(flatten)]
-    pub plan: Params,
+    pub params: Params,
     /// The upload, measured until all chunks were accepted.
     pub upload: Throughput,
     /// The download with a single GET from the last node, including verification of every byte.
@@ -141,7 +141,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
         ticker.reset();
         if let Some((upload, download)) = done {
             return Ok(FileTransferReport {
-                plan: params,
+                params,
                 upload,
                 download,
                 cp,
@@ -164,7 +164,7 @@ async fn upload(
         let (mut rest, mut content) =
             (endpoint.rest_client(Some(&sender.api_key)), content.clone());
         let (to, total, mut id) = (&recipient.id, params.mib, None);
-        for index in (first..total).step_by(params.at_once as usize) {
+        for index in (first..total).step_by(params.concurrency as usize) {
             let mut body = format!(
                 "{{\"message_id\":\"file\",\"recipient_id\":\"{to}\",\"chunk_index\":{index},\
                  \"total_chunks\":{total},\"chunk_data\":\""
@@ -178,7 +178,7 @@ async fn upload(
         }
         Ok(id)
     };
-    let ids = try_join_all((0..params.at_once).map(upload_worker)).await?;
+    let ids = try_join_all((0..params.concurrency).map(upload_worker)).await?;
     ids.into_iter().flatten().next().context("no upload response contained a file id")
 }
 

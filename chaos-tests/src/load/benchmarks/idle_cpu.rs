@@ -21,9 +21,9 @@ pub struct IdleCpuReport {
     /// The duration of the measurement, in seconds.
     pub seconds: f64,
     /// Average CPU usage per node, as a percentage of one core.
-    pub percent_a_node: f64,
+    pub mean_cpu_percent: f64,
     /// The CPU usage of the busiest node, as a percentage of one core.
-    pub percent_most: f64,
+    pub max_cpu_percent: f64,
     /// Leadership changes during the measurement.
     pub leadership: LeadershipChanges,
     /// The resource usage of each node.
@@ -49,8 +49,8 @@ pub async fn run(
     Ok(IdleCpuReport {
         shards,
         seconds: duration.as_secs_f64(),
-        percent_a_node: nodes.iter().map(percent).sum::<f64>() / nodes.len().max(1) as f64,
-        percent_most: nodes.iter().map(percent).fold(0.0, f64::max),
+        mean_cpu_percent: nodes.iter().map(percent).sum::<f64>() / nodes.len().max(1) as f64,
+        max_cpu_percent: nodes.iter().map(percent).fold(0.0, f64::max),
         leadership,
         nodes,
     })

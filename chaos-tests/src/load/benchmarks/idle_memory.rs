@@ -39,9 +39,9 @@ pub struct IdleMemoryReport {
     /// The number of connections opened.
     pub connections: u32,
     /// The kind of client that connects.
-    pub who: ClientKind,
+    pub client_kind: ClientKind,
     /// The distribution of connections over the nodes.
-    pub at: Distribution,
+    pub distribution: Distribution,
     /// The transport security: `plain` or `tls`.
     pub security: &'static str,
     /// The time taken to open the connections, in seconds.
@@ -51,12 +51,12 @@ pub struct IdleMemoryReport {
     /// The number of connections still open at the end.
     pub alive: u32,
     /// The growth in resident memory per connection on the node that holds it, in bytes.
-    pub bytes_at_holder: f64,
+    pub bytes_per_connection: f64,
     /// The growth in resident memory per connection on each other node, in bytes. `None` if all
     /// nodes hold connections.
-    pub bytes_at_others: Option<f64>,
+    pub peer_bytes_per_connection: Option<f64>,
     /// Node statistics before any client of this run was registered.
-    pub fresh: Vec<ProcessStats>,
+    pub initial: Vec<ProcessStats>,
     /// Node statistics after all clients were registered and checkpointed, but before they
     /// connected.
     pub registered: Vec<ProcessStats>,
@@ -94,8 +94,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryRep
         bytes_per_connection(params.distribution, params.connections, &growth);
     Ok(IdleMemoryReport {
         connections: params.connections,
-        who: params.client_kind,
-        at: params.distribution,
+        client_kind: params.client_kind,
+        distribution: params.distribution,
         security: match first.tls {
             TlsMode::Plain => "plain",
             TlsMode::Tls(_) => "tls",
@@ -103,9 +103,9 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryRep
         connect_seconds,
         held_seconds: params.hold_time.as_secs_f64(),
         alive: idle_clients.alive(),
-        bytes_at_holder: at_holder,
-        bytes_at_others: at_others,
-        fresh: initial,
+        bytes_per_connection: at_holder,
+        peer_bytes_per_connection: at_others,
+        initial,
         registered,
         connected,
     })

@@ -67,16 +67,16 @@ pub struct RecordsReport {
     /// The comparison with 12 clients that pipeline their requests, as in `load closed`.
     pub pipelined: RateComparison,
     /// The comparison with one client per request in flight, each waiting for its response.
-    pub one_by_one: RateComparison,
+    pub sequential: RateComparison,
     /// Records accepted per second in each round of 100,000 as the data set grows, without
     /// pipelining.
     pub records_per_second: Vec<f64>,
     /// The latency of a query for one author's latest 50 records, in a data set of 1,000.
-    pub among_few: LatencySummary,
+    pub query_small_set: LatencySummary,
     /// The latency of a query for one author's latest 50 records, in the large data set.
-    pub among_many: LatencySummary,
+    pub query_large_set: LatencySummary,
     /// The median query latency in the large data set divided by that in the small one.
-    pub times_as_long: f64,
+    pub latency_ratio: f64,
 }
 
 /// Runs the Mosaic records benchmark. Queries alternate between a cluster with few records and one
@@ -93,7 +93,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RecordsReport> {
     );
     let pipelined =
         compare_rates(spec, params, closed_loop::DEFAULT_SENDERS.min(in_flight)).await?;
-    let one_by_one = compare_rates(spec, params, in_flight).await?;
+    let sequential = compare_rates(spec, params, in_flight).await?;
     let large_cluster = start_mosaic_cluster(spec).await?;
     let mut records_per_second = Vec::new();
     for first in (0..records).step_by(RECORDS_PER_ROUND as usize) {
@@ -120,14 +120,14 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RecordsReport> {
             }
         }
     }
-    let [among_few, among_many] = histogram.map(|histogram| histogram.summary());
+    let [query_small_set, query_large_set] = histogram.map(|histogram| histogram.summary());
     Ok(RecordsReport {
         pipelined,
-        one_by_one,
+        sequential,
         records_per_second,
-        among_few,
-        among_many,
-        times_as_long: among_many.p50_ms / among_few.p50_ms,
+        query_small_set,
+        query_large_set,
+        latency_ratio: query_large_set.p50_ms / query_small_set.p50_ms,
     })
 }
 

@@ -28,9 +28,9 @@ pub struct Params {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SweepReport {
     /// The highest sustained rate, in messages per second.
-    pub kept: Option<u32>,
+    pub max_sustained_rate: Option<u32>,
     /// The reason why the sweep stopped early, if it did.
-    pub stopped: Option<String>,
+    pub stop_reason: Option<String>,
     /// The report of each run. The last run may not have sustained its rate.
     pub runs: Vec<LoadReport>,
 }
@@ -54,7 +54,7 @@ pub fn geometric_rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
 /// Returns an error if the rates are not in increasing order or the first run fails.
 pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> {
     ensure!(params.rates.is_sorted(), "the rates must be in increasing order");
-    let mut report = SweepReport { kept: None, stopped: None, runs: Vec::new() };
+    let mut report = SweepReport { max_sustained_rate: None, stop_reason: None, runs: Vec::new() };
     for rate in params.rates {
         eprintln!("testing {rate} messages/s");
         let run = match open_loop::run(target, open_loop::Params { rate, traffic: params.traffic })
@@ -64,17 +64,17 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> 
             Err(error) if report.runs.is_empty() => return Err(error),
             // Stop here, because messages still in flight would distort any further run.
             Err(error) => {
-                report.stopped = Some(format!("{rate} messages/s failed: {error:#}"));
+                report.stop_reason = Some(format!("{rate} messages/s failed: {error:#}"));
                 break;
             }
         };
         let is_sustained = run.accepted_per_second >= SUSTAINED_RATIO * f64::from(rate);
         report.runs.push(run);
         if !is_sustained {
-            report.stopped = Some(format!("{rate} messages/s was not sustained"));
+            report.stop_reason = Some(format!("{rate} messages/s was not sustained"));
             break;
         }
-        report.kept = Some(rate);
+        report.max_sustained_rate = Some(rate);
     }
     Ok(report)
 }
@@ -91,7 +91,7 @@ impl SweepReport {
         let Some(run) = self.runs.first() else { return plot::render("No measurements", &[]) };
         let title = format!(
             "End-to-end latency against rate: {}, {} mailboxes, {} bytes, {} nodes, {:.0} s each",
-            match run.over {
+            match run.transport {
                 ClientTransport::Ws => "WebSocket",
                 ClientTransport::Rest => "REST",
             },

@@ -51,9 +51,9 @@ pub struct StageReport {
     pub settled: Vec<ProcessStats>,
     /// The additional time spent waiting for the nodes to become idle before the load runs, in
     /// seconds.
-    pub rest_seconds: f64,
+    pub idle_wait_seconds: f64,
     /// The highest resident memory of any node after the settle delay, in MiB.
-    pub resident_mib_most: f64,
+    pub max_resident_mib: f64,
     /// The disk's sync latency before the load runs.
     pub disk: FsyncReport,
     /// The median throughput of the load runs, in messages per second.
@@ -134,8 +134,8 @@ async fn run_stage(
         fill_seconds,
         filled,
         settled,
-        rest_seconds: idle_wait.as_secs_f64(),
-        resident_mib_most: max_resident as f64 / f64::from(1 << 20),
+        idle_wait_seconds: idle_wait.as_secs_f64(),
+        max_resident_mib: max_resident as f64 / f64::from(1 << 20),
         disk,
         accepted_per_second: (!loads.is_empty()).then(|| median(rates)),
         loads,
