@@ -6,7 +6,7 @@
 //! histories that they must reject.
 //!
 //! * [`cluster`] starts, kills, restarts and cleans up local node processes.
-//! * [`faults`] injects faults and records them in the history.
+//! * [`faults`] defines the faults, and [`nemesis`] injects them and records them in the history.
 //! * [`wire`] contains protocol clients that are independent of the server's code.
 //! * [`workload`] runs senders and recipients that switch between nodes and record their
 //!   operations.
@@ -17,6 +17,8 @@
 //!   limit.
 //! * [`load`] measures throughput, latency and memory use for the `load` program.
 
+mod address;
+mod binary;
 pub mod checker;
 pub mod clock;
 pub mod cluster;
@@ -25,6 +27,7 @@ pub mod fd_limit;
 pub mod history;
 pub mod load;
 pub mod namespace;
+pub mod nemesis;
 pub mod report;
 pub mod run;
 pub mod scenario;

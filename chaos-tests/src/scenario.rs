@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 use crate::{
     checker::{Expectation, Verdict, check},
     cluster::{ClusterOptions, LocalCluster},
-    faults::{InjectionResult, Nemesis},
     history::{Fault, Recorder},
+    nemesis::{InjectionResult, Nemesis},
     workload::{Workload, WorkloadConfig, WorkloadReport},
 };
 

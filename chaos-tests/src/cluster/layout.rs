@@ -12,12 +12,11 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{
-    ClientProtocol, ClusterOptions, NodeInfo, PeerNetwork,
+use super::{ClientProtocol, ClusterOptions, NodeInfo, PeerNetwork, ports::PortBlock};
+use crate::{
     address::{MAX_INITIAL_NODES, MAX_NODES, node_ip, proxy_ip},
-    ports::PortBlock,
+    wire::TlsMode,
 };
-use crate::wire::TlsMode;
 
 /// Offsets of the client, peer, admin and MQTT ports from the first port of the block.
 const HTTP_PORT_OFFSET: u16 = 0;

@@ -4,9 +4,7 @@
 //! sends signals only through pidfds, so it can never hit an unrelated process that reused a
 //! process id.
 
-mod address;
 mod backup;
-mod binary;
 mod dev_manifest;
 mod layout;
 mod local;
@@ -22,8 +20,6 @@ mod rollback;
 mod status;
 
 pub use self::{
-    address::{node_ip, proxy_ip},
-    binary::{heliograph_binary, run_directory},
     dev_manifest::{NodeInfo, read as read_manifest},
     local::LocalCluster,
     metrics::metric_sum,
@@ -31,6 +27,10 @@ pub use self::{
     process::{ProcessHandle, ProcessUsage, process_usage},
     replicas::ReplicaDigest,
     status::StatusSummary,
+};
+pub use crate::{
+    address::{node_ip, proxy_ip},
+    binary::{heliograph_binary, run_directory},
 };
 pub(crate) use layout::{LIMIT_OVERRIDES, run_checked};
 pub(crate) use options::READY_TIMEOUT;

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 
-use super::address::{MAX_NODES, node_ip};
+use crate::address::{MAX_NODES, node_ip};
 
 /// The lowest port that is reserved. All blocks are below Linux's ephemeral range (32768 and up),
 /// so no client socket can take a restarting node's port.

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::run_directory;
+use crate::binary::run_directory;
 
 /// The interval between checks of whether a fault rule has been triggered.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -1,23 +1,18 @@
-//! Fault injection. Every fault and its outcome is recorded in the history.
+//! The kinds of faults, and the mechanisms that cause them.
 //!
-//! * [`Fault`] lists all faults and recovery actions. [`Nemesis`] injects them and reports the
-//!   outcome.
+//! * [`Fault`] lists all faults and recovery actions.
 //! * [`disk`] builds and configures the preloaded library that injects disk errors.
 //! * [`power_cut`] simulates power loss, and [`corruption`] corrupts the files of a stopped node.
 //! * [`netfilter`] creates partitions inside a private network namespace.
 //! * [`LinkProxies`] drop, delay and corrupt datagrams between nodes.
 //! * [`clock`] makes wall clocks jump.
 
-mod blobs;
 pub mod clock;
-mod connection_storm;
 pub mod corruption;
 pub mod disk;
 mod fault;
 mod impairment;
-mod nemesis;
 pub mod netfilter;
-mod periodic;
 pub mod power_cut;
 mod proxy;
 
@@ -27,7 +22,6 @@ pub use self::{
     disk::FaultyDisk,
     fault::{Build, Fault, QuorumEffect},
     impairment::{DatagramPlan, Impairment},
-    nemesis::{InjectionResult, Nemesis},
     power_cut::{PowerCutReport, UnsyncedWrites},
     proxy::{LinkProxies, LinkStats},
 };

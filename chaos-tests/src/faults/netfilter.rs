@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::cluster::{node_ip, proxy_ip};
+use crate::address::{node_ip, proxy_ip};
 
 /// The nftables table that holds the partition rules.
 const TABLE: &str = "inet heliograph_chaos";

@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{DatagramPlan, Impairment};
-use crate::cluster::{node_ip, proxy_ip};
+use crate::address::{node_ip, proxy_ip};
 
 /// The maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM_BYTES: usize = 65_535;

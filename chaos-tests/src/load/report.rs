@@ -12,7 +12,7 @@ use super::{
     histogram::LatencySummary,
     leadership::LeadershipChanges,
     process_stats::ProcessStats,
-    target::WindowStats,
+    window::WindowStats,
 };
 
 /// The way in which the load generator paces its messages.

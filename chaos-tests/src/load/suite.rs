@@ -15,7 +15,7 @@ use super::{
     },
     generator::{
         idle_clients::{ClientKind, Distribution},
-        traffic::TrafficConfig,
+        traffic::{DEFAULT_SENDERS, TrafficConfig},
     },
     host::HostInfo,
     report::{LoadReport, median},
@@ -145,20 +145,16 @@ impl Params {
     }
 
     fn default_load(&self) -> closed_loop::Params {
-        self.closed_loop_params(
-            THROUGHPUT_IN_FLIGHT,
-            closed_loop::DEFAULT_SENDERS,
-            self.traffic.mailboxes,
-        )
+        self.closed_loop_params(THROUGHPUT_IN_FLIGHT, DEFAULT_SENDERS, self.traffic.mailboxes)
     }
 }
 
 async fn run_load(params: &Params) -> Result<Measurements> {
     let loads = [
         params.default_load(),
-        params.closed_loop_params(THROUGHPUT_IN_FLIGHT, closed_loop::DEFAULT_SENDERS, 10_000),
-        params.closed_loop_params(1, closed_loop::DEFAULT_SENDERS, 1),
-        params.closed_loop_params(16, closed_loop::DEFAULT_SENDERS, 1),
+        params.closed_loop_params(THROUGHPUT_IN_FLIGHT, DEFAULT_SENDERS, 10_000),
+        params.closed_loop_params(1, DEFAULT_SENDERS, 1),
+        params.closed_loop_params(16, DEFAULT_SENDERS, 1),
         params.closed_loop_params(1_024, HOT_MAILBOX_SENDERS, 1),
     ];
     let mut disks = vec![fsync::run(FSYNC_SAMPLES).await?];

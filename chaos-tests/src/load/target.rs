@@ -3,13 +3,9 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use super::{
-    generator::counters::Counters,
-    leadership::{LeadershipChanges, LeadershipSnapshot},
-    process_stats::ProcessStats,
-};
+use super::{leadership::LeadershipSnapshot, process_stats::ProcessStats};
 use crate::{
     cluster::{
         ClientProtocol, ClusterOptions, LocalCluster, NodeInfo, PeerNetwork, ProcessUsage,
@@ -33,9 +29,6 @@ const MAX_IDLE_CORES: f64 = 0.06;
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(8);
 /// Maximum time to wait for nodes to become idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The interval between progress lines during a long run.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The specification of a cluster to start for a benchmark.
 #[derive(Clone, Copy, Debug)]
@@ -105,14 +98,6 @@ pub(super) struct UsageSnapshot {
     taken_at: Instant,
     generator: ProcessUsage,
     nodes: Vec<ProcessUsage>,
-}
-
-/// The resource usage and leadership changes during the measurement window.
-#[derive(Debug)]
-pub(super) struct WindowStats {
-    pub(super) generator: ProcessStats,
-    pub(super) nodes: Vec<ProcessStats>,
-    pub(super) leadership: LeadershipChanges,
 }
 
 impl TargetCluster {
@@ -222,24 +207,5 @@ impl TargetCluster {
     /// Captures the current terms and election count.
     pub(super) async fn leadership_snapshot(&self) -> Result<LeadershipSnapshot> {
         LeadershipSnapshot::capture(&self.nodes, &self.endpoints).await
-    }
-
-    /// Waits for a run's measurement window to pass and returns the resource usage during it.
-    /// Prints progress periodically.
-    pub(super) async fn measure_window(&self, counters: &Counters) -> Result<WindowStats> {
-        sleep_until(counters.started + counters.measure_from).await;
-        let before = self.leadership_snapshot().await?;
-        let baseline = self.usage_snapshot()?;
-        let end = counters.started + counters.measure_until;
-        let mut next_report = Instant::now() + PROGRESS_INTERVAL;
-        while next_report < end {
-            sleep_until(next_report).await;
-            eprintln!("{}", counters.progress_line());
-            next_report += PROGRESS_INTERVAL;
-        }
-        sleep_until(end).await;
-        let (generator, nodes) = self.stats_since(&baseline)?;
-        let leadership = before.changes_until(&self.leadership_snapshot().await?);
-        Ok(WindowStats { generator, nodes, leadership })
     }
 }

@@ -17,9 +17,10 @@ use super::{
 use crate::{
     checker::{self, Verdict, check, resources::UsageLimits},
     cluster::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, LocalCluster, READY_TIMEOUT},
-    faults::{Fault, Impairment, InjectionResult, Nemesis, clock, disk},
+    faults::{Fault, Impairment, clock, disk},
     fd_limit,
     history::{History, Recorder},
+    nemesis::{InjectionResult, Nemesis},
     workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload, WorkloadReport},
 };
 

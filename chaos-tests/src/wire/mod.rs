@@ -10,6 +10,7 @@ mod endpoint;
 mod error;
 pub(crate) mod mosaic;
 mod radio;
+pub(crate) mod registration;
 mod rest;
 mod tls;
 mod websocket;

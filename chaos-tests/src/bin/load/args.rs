@@ -313,7 +313,7 @@ pub(crate) struct ClosedLoopFlags {
     /// Number of sending devices. Over WebSocket each has one connection, on which the relay
     /// processes up to 1,024 messages at a time. Over REST each message in flight has its own
     /// connection
-    #[arg(long, default_value_t = closed_loop::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = traffic::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
     #[command(flatten)]
     traffic: TrafficFlags,

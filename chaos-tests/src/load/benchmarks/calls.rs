@@ -18,12 +18,12 @@ use tokio::{
 
 use crate::{
     load::{
-        generator::fleet::{REQUEST_TIMEOUT, connect_sockets, random_content, register_devices},
+        generator::fleet::{REQUEST_TIMEOUT, connect_sockets, random_content},
         histogram::{LatencyHistogram, LatencySummary},
         process_stats::ProcessStats,
         target::TargetCluster,
     },
-    wire::WsClient,
+    wire::{WsClient, registration::register_devices},
 };
 
 /// The extra time to wait for the last frames of a call.

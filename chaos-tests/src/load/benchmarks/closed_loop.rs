@@ -18,13 +18,10 @@ use crate::{
         },
         report::{LoadModel, LoadProfile, LoadReport},
         target::TargetCluster,
+        window::measure_window,
     },
     wire::{RestClient, WsClient},
 };
-
-/// The default number of sending devices, 4 on each of 3 nodes. More would mostly measure socket
-/// overhead, and fewer would hit the relay's per-connection limit on messages in flight.
-pub const DEFAULT_SENDERS: u32 = 12;
 
 /// The parameters of a closed-loop run.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +66,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
             }
         }
     }
-    let window = target.measure_window(&counters).await?;
+    let window = measure_window(target, &counters).await?;
     while let Some(result) = tasks.join_next().await {
         result.context("a sender task failed")??;
     }

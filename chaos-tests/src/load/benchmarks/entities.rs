@@ -17,7 +17,7 @@ use crate::{
     load::{
         generator::{
             prefill::Prefill,
-            traffic::{ClientTransport, TrafficConfig},
+            traffic::{ClientTransport, DEFAULT_SENDERS, TrafficConfig},
             web_users::{JwtIssuer, allocate_packet_id},
         },
         histogram::{LatencyHistogram, LatencySummary},
@@ -149,8 +149,7 @@ async fn compare_throughput(
         warm_up,
         duration,
     };
-    let closed_params =
-        closed_loop::Params { in_flight, senders: closed_loop::DEFAULT_SENDERS, traffic };
+    let closed_params = closed_loop::Params { in_flight, senders: DEFAULT_SENDERS, traffic };
     let messages = closed_loop::run(target, closed_params).await?;
     let change_latency =
         measure_changes(target.endpoints(), issuer, in_flight, (warm_up, duration)).await?;

@@ -9,14 +9,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     load::{
-        generator::{
-            fleet::register_devices,
-            idle_clients::{ClientKind, Distribution, IdleClients},
-        },
+        generator::idle_clients::{ClientKind, Distribution, IdleClients},
         process_stats::ProcessStats,
         target::{SETTLE_DELAY, TargetCluster},
     },
-    wire::{Device, TlsMode},
+    wire::{Device, TlsMode, registration::register_devices},
 };
 
 /// The parameters of the idle memory benchmark.

@@ -5,13 +5,13 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 
 use super::closed_loop;
-use crate::load::{
-    generator::{
-        fleet::register_devices,
-        idle_clients::{Distribution, IdleClients},
+use crate::{
+    load::{
+        generator::idle_clients::{Distribution, IdleClients},
+        report::{LoadReport, median},
+        target::TargetCluster,
     },
-    report::{LoadReport, median},
-    target::TargetCluster,
+    wire::registration::register_devices,
 };
 
 /// The parameters of the idle overhead benchmark.

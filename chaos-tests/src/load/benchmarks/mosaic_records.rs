@@ -16,7 +16,7 @@ use crate::{
     load::{
         generator::{
             fleet::REQUEST_TIMEOUT,
-            traffic::{ClientTransport, TrafficConfig},
+            traffic::{ClientTransport, DEFAULT_SENDERS, TrafficConfig},
         },
         histogram::{LatencyHistogram, LatencySummary},
         target::{ClusterSpec, TargetCluster},
@@ -91,8 +91,7 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<RecordsReport> {
         records >= u64::from(in_flight) * u64::from(QUERY_LIMIT),
         "too few records: each author needs at least {QUERY_LIMIT}"
     );
-    let pipelined =
-        compare_rates(spec, params, closed_loop::DEFAULT_SENDERS.min(in_flight)).await?;
+    let pipelined = compare_rates(spec, params, DEFAULT_SENDERS.min(in_flight)).await?;
     let sequential = compare_rates(spec, params, in_flight).await?;
     let large_cluster = start_mosaic_cluster(spec).await?;
     let mut records_per_second = Vec::new();

@@ -9,17 +9,18 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::event::{Timespec, poll};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::closed_loop::{DEFAULT_SENDERS, post_message};
+use super::closed_loop::post_message;
 use crate::{
     load::{
         generator::{
             counters::{Counters, message_frame, message_id, parse_summary},
             fleet::{Fleet, SenderConnection},
             send_queue::{ScheduledMessage, SendQueue},
-            traffic::TrafficConfig,
+            traffic::{DEFAULT_SENDERS, TrafficConfig},
         },
         report::{LoadModel, LoadProfile, LoadReport},
         target::TargetCluster,
+        window::measure_window,
     },
     wire::{RestClient, WsClient, WsReader},
 };
@@ -85,7 +86,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
         queues,
     };
     let pacer = tokio::task::spawn_blocking(move || pacer.run());
-    let window = target.measure_window(&counters).await?;
+    let window = measure_window(target, &counters).await?;
     pacer.await??;
     let senders_done = async {
         while let Some(result) = senders.join_next().await {

@@ -2,7 +2,6 @@
 //! acknowledge automatically.
 
 use std::{
-    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -22,66 +21,18 @@ use super::{
     traffic::{ClientTransport, TrafficConfig},
 };
 use crate::wire::{
-    AckMode, ClientEndpoint, Device, DialOptions, RestClient, WireError, WsClient,
-    register_with_secret,
+    AckMode, ClientEndpoint, Device, DialOptions, RestClient, WsClient,
+    registration::register_devices,
 };
 
-/// The number of devices that are registered or connected concurrently.
+/// The number of devices that are connected concurrently.
 pub(crate) const SETUP_CONCURRENCY: usize = 64;
-/// The timeout for one request, such as registering or connecting a device.
+/// The timeout for one request, such as connecting a device.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for all mailboxes to become empty after a run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval between polls and between registration retries.
+/// The interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Registers `count` devices concurrently.
-///
-/// # Errors
-/// Returns an error if a device cannot be registered.
-pub(crate) async fn register_devices(
-    endpoints: &[ClientEndpoint],
-    role: &str,
-    count: u32,
-) -> Result<Vec<Device>> {
-    register_named_devices(endpoints, &format!("{role}-{:08x}", rand::random::<u32>()), 0..count)
-        .await
-}
-
-/// Registers a device called `{name}-{number}` for each of `numbers`.
-pub(crate) async fn register_named_devices(
-    endpoints: &[ClientEndpoint],
-    name: &str,
-    numbers: Range<u32>,
-) -> Result<Vec<Device>> {
-    stream::iter(numbers)
-        .map(|number| async move {
-            let endpoint = &endpoints[number as usize % endpoints.len()];
-            register_with_retry(endpoint, &format!("{name}-{number}")).await
-        })
-        .buffered(SETUP_CONCURRENCY)
-        .try_collect()
-        .await
-}
-
-async fn register_with_retry(endpoint: &ClientEndpoint, id: &str) -> Result<Device> {
-    let deadline = Instant::now() + REQUEST_TIMEOUT;
-    // Reuse the secret on retries, because a failed request may have registered the device.
-    let secret = rand::random();
-    loop {
-        match register_with_secret(&mut endpoint.rest_client(None), id, &secret, REQUEST_TIMEOUT)
-            .await
-        {
-            Ok(device) => return Ok(device),
-            Err(WireError::UnexpectedResponse { status: 503 | 429, .. })
-                if Instant::now() < deadline =>
-            {
-                sleep(POLL_INTERVAL).await;
-            }
-            Err(error) => return Err(error).context("cannot register a device"),
-        }
-    }
-}
 
 /// Opens a WebSocket for each device, concurrently.
 ///

@@ -19,11 +19,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::fleet::{REQUEST_TIMEOUT, SETUP_CONCURRENCY, register_devices};
+use super::fleet::{REQUEST_TIMEOUT, SETUP_CONCURRENCY};
 use crate::{
     fd_limit,
     load::target::TargetCluster,
-    wire::{AckMode, ClientEndpoint, Device, DialOptions, RadioClient, WireError, WsClient},
+    wire::{
+        AckMode, ClientEndpoint, Device, DialOptions, RadioClient, WireError, WsClient,
+        registration::register_devices,
+    },
 };
 
 /// The number of connections per source address, well below its 28,000 ephemeral ports.

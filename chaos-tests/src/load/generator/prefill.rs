@@ -6,13 +6,12 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{
     backoff::POLL_INTERVAL,
     counters::{message_frame, parse_summary},
-    fleet::{
-        REQUEST_TIMEOUT, connect_sockets, random_content, register_devices, register_named_devices,
-    },
+    fleet::{REQUEST_TIMEOUT, connect_sockets, random_content},
+    traffic::DEFAULT_SENDERS,
 };
-use crate::{
-    load::benchmarks::closed_loop::DEFAULT_SENDERS,
-    wire::{ClientEndpoint, WsClient},
+use crate::wire::{
+    ClientEndpoint, WsClient,
+    registration::{register_devices, register_named_devices},
 };
 
 /// The number of messages in flight on each connection.

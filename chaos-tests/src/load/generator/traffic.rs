@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+/// The default number of sending devices, 4 on each of 3 nodes. More would mostly measure socket
+/// overhead, and fewer would hit the relay's per-connection limit on messages in flight.
+pub const DEFAULT_SENDERS: u32 = 12;
+
 /// The transport that clients use to reach the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]

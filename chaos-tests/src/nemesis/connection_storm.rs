@@ -18,9 +18,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    load::generator::fleet::register_devices,
-    wire::{AckMode, ClientEndpoint, Device, DialOptions, WsClient},
+use crate::wire::{
+    AckMode, ClientEndpoint, Device, DialOptions, WsClient, registration::register_devices,
 };
 
 /// The timeout of one connection attempt. It is long because all clients connect at the same time.

@@ -4,6 +4,10 @@
 //! packet or a failed system call. It is *skipped* if this machine cannot inject it, and
 //! *indeterminate* if there is no evidence that it took effect.
 
+mod blobs;
+mod connection_storm;
+mod periodic;
+
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -11,16 +15,18 @@ use rand::{SeedableRng as _, rngs::SmallRng};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    Build, CorruptionKind, Fault, Impairment,
+use self::{
     connection_storm::ConnectionStorm,
-    corruption::{self, FileSnapshot},
-    netfilter::{self, DropRules},
     periodic::{PeriodicFault, strobe_clock, throttle_process},
-    power_cut,
 };
 use crate::{
     cluster::LocalCluster,
+    faults::{
+        Build, CorruptionKind, Fault, Impairment,
+        corruption::{self, FileSnapshot},
+        netfilter::{self, DropRules},
+        power_cut,
+    },
     fd_limit,
     history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase, Recorder},
     namespace,
@@ -141,7 +147,7 @@ impl Nemesis {
             | Fault::Corrupt { .. }
             | Fault::LoseDisk { .. } => return self.apply_disk_fault(cluster, fault).await,
             Fault::LoseBlobs { node } => {
-                return super::blobs::delete_and_await_repair(cluster, *node).await;
+                return blobs::delete_and_await_repair(cluster, *node).await;
             }
             Fault::Drain { node } => {
                 let reason = format!(

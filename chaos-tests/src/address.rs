@@ -1,15 +1,15 @@
 //! The loopback addresses of a local cluster's nodes.
 //!
 //! Node `i` listens on `127.20.0.i`, so traffic between two nodes can be distinguished from all
-//! other traffic. If links are proxied ([`crate::faults::Links`]), its peers reach it at
+//! other traffic. If links are proxied ([`crate::faults::LinkProxies`]), its peers reach it at
 //! `127.20.9.i`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The maximum number of nodes in a new cluster. Larger clusters are not tested.
-pub(super) const MAX_INITIAL_NODES: u16 = 5;
+pub(crate) const MAX_INITIAL_NODES: u16 = 5;
 /// The maximum number of nodes at any time, which lets one node join before another leaves.
-pub(super) const MAX_NODES: u16 = MAX_INITIAL_NODES + 1;
+pub(crate) const MAX_NODES: u16 = MAX_INITIAL_NODES + 1;
 
 /// Returns the IP address that a node listens on.
 pub fn node_ip(id: u16) -> IpAddr {

@@ -7,8 +7,7 @@ use rustix::process::Signal;
 use tokio::{task::JoinHandle, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::FaultyClock;
-use crate::cluster::ProcessHandle;
+use crate::{cluster::ProcessHandle, faults::FaultyClock};
 
 /// The length of one throttling cycle. It is too short for a single pause to trigger the failure
 /// detector.
