@@ -369,7 +369,7 @@ impl fmt::Display for Downtime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "downtime     after {} at {:.1} s: {} ms cluster-wide, {} ms in mailbox {}{}",
+            "downtime        after {} at {:.1} s: {} ms cluster-wide, {} ms in mailbox {}{}",
             self.fault,
             self.at.as_secs_f64(),
             self.cluster_wide.as_millis(),
@@ -422,7 +422,7 @@ impl fmt::Display for Verdict {
             };
             writeln!(
                 f,
-                "{:<12} {label}: {} checked, {} anomalies, {} tolerated",
+                "{:<15} {label}: {} checked, {} anomalies, {} tolerated",
                 check.name, check.checked_count, check.anomaly_count, check.repeat_count
             )?;
             for anomaly in &check.anomalies {

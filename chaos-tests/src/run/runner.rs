@@ -330,8 +330,8 @@ impl<W: ProgressListener> Runner<'_, W> {
         self.cluster.wait_healthy(REPAIR_TIMEOUT).await
     }
 
-    /// Copies a node's files, lets it run for `fault_duration` and kills it. The copy provides the old
-    /// content for a stale page.
+    /// Copies a node's files, lets it run for `fault_duration` and kills it. The copy provides
+    /// the old content for a stale page.
     async fn prepare_corruption(&mut self, node: u16, fault_duration: Duration) -> Result<()> {
         self.nemesis.snapshot_files(&self.cluster, node)?;
         self.wait(fault_duration).await;

@@ -151,16 +151,16 @@ async fn compare_throughput(
     };
     let closed_params = closed_loop::Params { in_flight, senders: DEFAULT_SENDERS, traffic };
     let messages = closed_loop::run(target, closed_params).await?;
-    let change_latency =
+    let update_latency =
         measure_changes(target.endpoints(), issuer, in_flight, (warm_up, duration)).await?;
-    let updates_per_second = change_latency.count as f64 / duration.as_secs_f64();
+    let updates_per_second = update_latency.count as f64 / duration.as_secs_f64();
     Ok(ThroughputComparison {
         in_flight,
         messages_per_second: messages.accepted_per_second,
         updates_per_second,
         message: messages.accept,
-        update: change_latency,
-        latency_ratio: change_latency.p50_ms / messages.accept.p50_ms,
+        update: update_latency,
+        latency_ratio: update_latency.p50_ms / messages.accept.p50_ms,
         rate_ratio: updates_per_second / messages.accepted_per_second,
     })
 }

@@ -163,14 +163,14 @@ fn find_failovers(history: &History) -> Vec<Failover> {
         })
         .collect();
     let mut failovers = Vec::new();
-    for (i, (at, fault, target)) in faults.iter().enumerate() {
+    for (i, (at, fault, targets)) in faults.iter().enumerate() {
         let Fault::Kill { nodes } = fault else { continue };
         let until = faults.get(i + 1).map_or(Duration::MAX, |(at, ..)| *at);
         let recovery = recovery_times(history, *at, until);
         let slowest = recovery.values().flatten().max().copied().unwrap_or_default();
         failovers.push(Failover {
             node: nodes.first().copied().unwrap_or_default(),
-            groups_led: target.iter().map(|target| target.leader_count).sum(),
+            groups_led: targets.iter().map(|target| target.leader_count).sum(),
             recovery_ms: slowest.as_secs_f64() * 1000.0,
             unrecovered_mailboxes: recovery.values().filter(|recovery| recovery.is_none()).count(),
         });
