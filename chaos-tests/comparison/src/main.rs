@@ -42,7 +42,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Start a cluster, benchmark it, and append one line of JSON to the results file
-    Visit(RunArgs),
+    #[command(alias = "visit")]
+    Run(RunArgs),
     /// Print a table that compares the median results of all systems
     Report {
         /// Print JSON instead of a Markdown table
@@ -112,7 +113,7 @@ fn main() -> Result<()> {
     runtime.block_on(async {
         match Cli::parse().command {
             Command::Report { json, results } => print_report(json, &results),
-            Command::Visit(args) => tokio::select! {
+            Command::Run(args) => tokio::select! {
                 result = run(&args) => result,
                 // Dropping the benchmark future kills all processes that it started.
                 signal = wait_for_signal() => signal.and_then(|()| bail!("interrupted")),

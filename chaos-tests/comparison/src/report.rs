@@ -67,7 +67,7 @@ pub struct Report {
     /// Number of duplicate or reordered messages for each system.
     pub out_of_order: Vec<u64>,
     /// System name and reason for each aborted run.
-    pub gave_up: Vec<String>,
+    pub abort_reasons: Vec<String>,
     /// One table row per metric.
     pub rows: Vec<ReportRow>,
 }
@@ -107,7 +107,7 @@ impl Report {
             versions: systems.iter().filter_map(version).collect(),
             sync_ms: runs.iter().map(|run| (run.sync.p50_ms, run.sync.p99_ms)).collect(),
             out_of_order: systems.iter().map(out_of_order).collect(),
-            gave_up: runs
+            abort_reasons: runs
                 .iter()
                 .filter_map(|run| Some(format!("{}: {}", run.system, run.abort_reason.as_ref()?)))
                 .collect(),
@@ -153,7 +153,7 @@ impl Report {
                 sync.runs, sync.median, sync.lowest, sync.highest, sync_p99.median, self.out_of_order,
             );
         }
-        for reason in &self.gave_up {
+        for reason in &self.abort_reasons {
             let _ = writeln!(text, "\nA run was aborted. {reason}.");
         }
         text

@@ -131,8 +131,7 @@ pub fn measure_fsync(directory: &Path, writes: u32) -> Result<LatencySummary> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostInfo {
     /// CPU model name.
-    #[serde(rename = "processor")]
-pub cpu_model: String,
+    pub cpu_model: String,
     /// Number of CPU cores available to this process.
     pub cores: usize,
     /// Total memory in bytes.

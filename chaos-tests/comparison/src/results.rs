@@ -20,8 +20,7 @@ pub struct RunResult {
     /// Latency of a 4 KiB write with `fdatasync`, measured just before the run.
     pub sync: LatencySummary,
     /// Resident bytes of each node before any mailbox was created.
-    #[serde(rename = "fresh_bytes")]
-pub initial_bytes: Vec<u64>,
+    pub initial_bytes: Vec<u64>,
     /// Resident bytes of each node after all load tests.
     pub loaded_bytes: Option<Vec<u64>>,
     /// Memory use after filling mailboxes with one message each.
@@ -32,8 +31,7 @@ pub initial_bytes: Vec<u64>,
     pub kills: Vec<FailoverResult>,
     /// Reason for aborting the run, such as a node that did not restart after being killed.
     #[serde(default)]
-    #[serde(rename = "gave_up")]
-pub abort_reason: Option<String>,
+    pub abort_reason: Option<String>,
 }
 
 /// Memory use of a cluster with unread mailboxes.
@@ -56,8 +54,7 @@ pub struct LoadResult {
     /// Messages delivered per second during the measurement window.
     pub delivered_per_second: f64,
     /// Messages rejected during the whole test, including warm-up.
-    #[serde(rename = "refused")]
-pub rejected: u64,
+    pub rejected: u64,
     /// Number of duplicate or reordered messages.
     pub out_of_order: u64,
     /// Latency from sending a message until the server confirms it.
@@ -94,11 +91,9 @@ impl LoadResult {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FailoverResult {
     /// Number of shards, queues or streams that the killed node led.
-    #[serde(rename = "led")]
-pub groups_led: u32,
+    pub groups_led: u32,
     /// Total number of shards, queues or streams.
-    #[serde(rename = "of")]
-pub total_groups: u32,
+    pub total_groups: u32,
     /// Milliseconds from the kill until every probed mailbox accepted a new message.
     pub all_accept_ms: f64,
 }
