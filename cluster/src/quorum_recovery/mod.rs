@@ -24,7 +24,7 @@ pub use survey::{ReplicaReport, Survey, Survivor, survey};
 
 /// The reason why a quorum recovery failed.
 ///
-/// Nothing was changed, unless [`apply`] returned [`RecoveryError::Storage`]. In that case the
+/// Nothing was changed, unless [`apply()`] returned [`RecoveryError::Storage`]. In that case the
 /// recovery is safe to repeat.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]

@@ -108,7 +108,7 @@ impl ShardHandle {
         self.0.leadership()
     }
 
-    /// Returns the fencing token if this replica is [`Role::Leader`] and a quorum has responded to
+    /// Returns the fencing token if this replica is `Role::Leader` and a quorum has responded to
     /// it within the last second.
     pub fn fence(&self) -> Option<Fence> {
         self.0.fence()

@@ -244,7 +244,7 @@ pub struct RecordDraft<'a> {
     pub timestamp: Timestamp,
     /// Whether servers may accept the record only from its author.
     pub is_from_author: bool,
-    /// The concatenated encoded tags. See [`Tag`](crate::Tag).
+    /// The concatenated encoded tags. See [`Tag`].
     pub tags: &'a [u8],
     /// The content of the record.
     pub payload: &'a [u8],

@@ -22,10 +22,10 @@ const MAX_SUBSCRIPTIONS_PER_NOTICE: usize = 4096;
 pub(crate) trait NoticeSink: Send + Sync + 'static {
     /// Handles a notice from node `from`.
     fn on_notice(&self, from: NodeId, notice: RelayNotice);
-    /// Stops accepting revoked API keys. See [`RelayRequest::DropKeys`].
+    /// Stops accepting revoked API keys. See `RelayRequest::DropKeys`.
     fn on_keys_revoked(&self, mailbox: &MailboxKey, key_id: Option<u64>);
     /// Discards a device's cached API keys so that they are fetched again. See
-    /// [`RelayRequest::RefreshKeys`].
+    /// `RelayRequest::RefreshKeys`.
     fn on_keys_changed(&self, mailbox: &MailboxKey);
 }
 
