@@ -6,6 +6,28 @@
 //!
 //! The certificate, the ACME account and the pending challenges are stored in an entity that every
 //! node watches. Any node can therefore respond to a challenge.
+//!
+//! # Example
+//!
+//! Create the frontend and a TLS listener configuration that uses its certificate. The frontend
+//! contacts the CA only after both are passed to [`heliograph_server::Server::start`].
+//!
+//! ```
+//! use heliograph_acme::{AcmeConfig, AcmeFrontend};
+//! use heliograph_server::{ListenerConfig, Security};
+//!
+//! let acme = AcmeFrontend::new(AcmeConfig {
+//!     names: vec!["relay.example.org".to_owned()],
+//!     directory_url: "https://acme.example.org/directory".to_owned(),
+//!     contact: Some("admin@example.org".to_owned()),
+//!     roots_pem: Vec::new(),
+//!     http_listen: None,
+//!     public_url: None,
+//! })?;
+//! let listener = ListenerConfig::new("[::]:443".parse()?, Security::Acme(acme.cert_resolver()));
+//! assert_eq!(*acme.expiry().borrow(), None, "no certificate has been issued yet");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod entity;
 mod http01;

@@ -8,6 +8,46 @@
 //! - [`AdminToken`]: the token that operators authenticate with.
 //!
 //! The endpoints are documented in `docs/reference/admin-http.md`.
+//!
+//! # Example
+//!
+//! Serve the admin API for an in-memory cluster, and read the audit log with the token.
+//!
+//! ```
+//! use heliograph_admin::{AdminFrontend, AdminToken};
+//! use heliograph_server::{Frontend, ListenerConfig, Port, Security, Server, ServerConfig};
+//! use tokio::{
+//!     io::{AsyncReadExt, AsyncWriteExt},
+//!     net::TcpStream,
+//! };
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let token = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
+//! let admin: Box<dyn Frontend> = Box::new(AdminFrontend::new(AdminToken::from_text(token)?));
+//! let loopback = "127.0.0.1:0".parse()?;
+//! let config = ServerConfig {
+//!     client: ListenerConfig::new(loopback, Security::Plaintext),
+//!     admin: Some(ListenerConfig::internal(loopback, Security::Plaintext)),
+//!     health: None,
+//! };
+//! # let (cluster, shutdown) = (heliograph_testkit::cluster(), Default::default());
+//! let server = Server::start(config, cluster, [admin], shutdown)?;
+//!
+//! for (token, status) in [(token, "HTTP/1.1 200"), ("wrong", "HTTP/1.1 401")] {
+//!     let request = format!(
+//!         "GET /admin/v1/audit HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+//!          Authorization: Bearer {token}\r\n\r\n"
+//!     );
+//!     let mut stream = TcpStream::connect(server.address(Port::Admin).unwrap()).await?;
+//!     stream.write_all(request.as_bytes()).await?;
+//!     let mut response = String::new();
+//!     stream.read_to_string(&mut response).await?;
+//!     assert!(response.starts_with(status), "{response}");
+//! }
+//! # Ok(())
+//! # }
+//! ```
 
 mod audit;
 mod backup;

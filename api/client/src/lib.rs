@@ -4,6 +4,10 @@
 //! whether a retry can succeed. [`send_until_accepted`] retries a message on several endpoints,
 //! with the same message id, until it is accepted.
 //!
+//! # Examples
+//!
+//! Register a device, then send and receive a message. This needs a running gateway.
+//!
 //! ```no_run
 //! use heliograph_client::{Client, ClientConfig, DeviceKey, OutgoingMessage, ReceiveOptions};
 //! use heliograph_cluster_api::model::DeviceId;
@@ -18,6 +22,20 @@
 //! client.acknowledge(&messages.iter().map(|m| m.ack()).collect::<Vec<_>>()).await?;
 //! # Ok(())
 //! # }
+//! ```
+//!
+//! Encrypt a message for another device. The gateway only ever sees the ciphertext.
+//!
+//! ```
+//! use heliograph_client::{DeviceEncryptionKey, DeviceKey};
+//! use heliograph_cluster_api::model::DeviceId;
+//!
+//! let alice = DeviceEncryptionKey::new(DeviceId::new("alice")?, &DeviceKey::generate());
+//! let bob = DeviceEncryptionKey::new(DeviceId::new("bob")?, &DeviceKey::generate());
+//!
+//! let ciphertext = alice.encrypt(&bob.contact(), "message-1", b"Hello")?;
+//! assert_eq!(bob.decrypt(&alice.contact(), "message-1", &ciphertext)?, b"Hello");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod admin;

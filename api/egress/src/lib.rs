@@ -4,6 +4,29 @@
 //! from untrusted users, who could otherwise make a node call internal services. The client
 //! connects only to the resolved addresses that [`EgressPolicy`] has checked, and it never follows
 //! redirects.
+//!
+//! # Example
+//!
+//! A user supplies the URL of an internal service. The client rejects it and sends nothing.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+//! use http::Request;
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! // The allowlist is empty, so only public addresses may be called.
+//! let client = EgressClient::new(EgressPolicy::new(|_| false));
+//! assert!(client.is_allowed(&"https://hooks.example.org/events".parse()?));
+//!
+//! let request = Request::post("https://127.0.0.1:9000/admin").body("event".into())?;
+//! let limits = RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 4096 };
+//! assert!(matches!(client.send(request, limits).await, Err(RequestError::Forbidden)));
+//! # Ok(())
+//! # }
+//! ```
 
 mod policy;
 

@@ -7,6 +7,29 @@
 //!
 //! The `web-push-native` crate does the same, but adds 160 dependencies. Two small modules on top
 //! of `ring` replace it.
+//!
+//! # Example
+//!
+//! Validate a browser's subscription before storing it. [`PushClient::send`] can then wake the
+//! device.
+//!
+//! ```
+//! use heliograph_push::{EgressClient, EgressPolicy, PushClient, PushSubscription};
+//!
+//! // The `p256dh` and `auth` keys of the browser's subscription.
+//! let key = "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcx\
+//!            aOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
+//! let secret = "BTBZMqHH6r4Tts7J_aSIgg";
+//! let client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+//!
+//! let public = PushSubscription::new("https://push.example.org/JzLQ3raZ", key, secret)?;
+//! assert!(client.is_allowed(&public));
+//!
+//! // A device cannot make the node call a private address.
+//! let private = PushSubscription::new("https://10.0.0.1/JzLQ3raZ", key, secret)?;
+//! assert!(!client.is_allowed(&private));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod encryption;
 mod vapid;

@@ -4,6 +4,66 @@
 //! [`ServerBuilder`]: HTTP routes, WebSocket subprotocols, TLS streams, QUIC connections and
 //! dedicated ports. [`Server::start`] then opens the listeners for all frontends. Limits on
 //! connections, memory, time and client addresses apply before a request reaches a frontend.
+//!
+//! # Example
+//!
+//! Serve a frontend with one route for an in-memory cluster, and send it a request.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use heliograph_server::{
+//!     Frontend, FrontendContext, HttpResponse, ListenerConfig, Port, Problem, RequestContext,
+//!     Security, Server, ServerBuilder, ServerConfig, bytes_response,
+//! };
+//! use http::StatusCode;
+//! use tokio::{
+//!     io::{AsyncReadExt, AsyncWriteExt},
+//!     net::TcpStream,
+//! };
+//! use tokio_util::sync::CancellationToken;
+//!
+//! struct Greeter;
+//!
+//! impl Greeter {
+//!     async fn greet(&self, request: &mut RequestContext) -> Result<HttpResponse, Problem> {
+//!         let name = request.path_param("name").unwrap_or("stranger");
+//!         Ok(bytes_response(StatusCode::OK, "text/plain", format!("Hello, {name}!")))
+//!     }
+//! }
+//!
+//! impl Frontend for Greeter {
+//!     fn name(&self) -> &'static str {
+//!         "greeter"
+//!     }
+//!
+//!     fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+//!         let greeter: Arc<Self> = self.into();
+//!         builder.routes(Port::Client).get("/hello/{name}", "hello", &greeter, Self::greet);
+//!     }
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = ListenerConfig::new("127.0.0.1:0".parse()?, Security::Plaintext);
+//! let config = ServerConfig { client, admin: None, health: None };
+//! let greeter: Box<dyn Frontend> = Box::new(Greeter);
+//! let shutdown = CancellationToken::new();
+//! let server = Server::start(config, heliograph_testkit::cluster(), [greeter], shutdown.clone())?;
+//!
+//! let request = "GET /hello/Alice HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+//! let mut stream = TcpStream::connect(server.local_addr()).await?;
+//! stream.write_all(request.as_bytes()).await?;
+//! let mut response = String::new();
+//! stream.read_to_string(&mut response).await?;
+//! assert!(response.ends_with("Hello, Alice!"), "{response}");
+//! drop(stream);
+//!
+//! shutdown.cancel();
+//! server.stopped().await;
+//! # Ok(())
+//! # }
+//! ```
 
 mod builder;
 pub mod codes;

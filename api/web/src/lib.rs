@@ -4,6 +4,28 @@
 //! runs a demo in which two simulated phones talk through two nodes. If the mesh frontend is
 //! enabled, a second page sends messages to radios. All files are embedded in the binary, with no
 //! build step and no third-party resources.
+//!
+//! # Example
+//!
+//! Create the frontend to pass to [`heliograph_server::Server::start`]. The operator's details are
+//! validated when the pages are rendered.
+//!
+//! ```
+//! use heliograph_web::{OperatorInfo, OperatorInfoError, WebFrontend};
+//!
+//! let mut operator = OperatorInfo {
+//!     name: Some("Valley Relay".to_owned()),
+//!     contact: Some("admin@example.org".to_owned()),
+//!     ..OperatorInfo::default()
+//! };
+//! let mesh_enabled = true;
+//! let frontend = WebFrontend::new(&operator, mesh_enabled)?;
+//!
+//! operator.contact = Some("javascript:alert(1)".to_owned());
+//! let error = WebFrontend::new(&operator, mesh_enabled).unwrap_err();
+//! assert_eq!(error, OperatorInfoError::InvalidContact);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod localization;
 mod operator;

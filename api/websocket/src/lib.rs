@@ -3,6 +3,33 @@
 //! Each connection is one lightweight task with a bounded mailbox and a single timer. Idle
 //! connections hold no buffers, because reads use a thread-local buffer. A [`Protocol`] handles the
 //! messages. A [`ConnectionHost`] limits memory use and signals when the node is draining.
+//!
+//! # Example
+//!
+//! Decode a client's text frame that arrives in two reads.
+//!
+//! ```
+//! use heliograph_websocket::codec::{
+//!     DecodeEvent, Decoder, EndpointRole, Flow, Opcode, write_masked_frame,
+//! };
+//!
+//! let mut frame = Vec::new();
+//! write_masked_frame(&mut frame, Opcode::Text, b"Hello", [0x37, 0xfa, 0x21, 0x3d]);
+//!
+//! let max_message_bytes = 1024;
+//! let mut decoder = Decoder::new(EndpointRole::Server, max_message_bytes);
+//! let mut texts = Vec::new();
+//! for read in frame.chunks_mut(8) {
+//!     decoder.feed(read, |event| {
+//!         if let DecodeEvent::Text(text) = event {
+//!             texts.push(text.to_owned());
+//!         }
+//!         Flow::Continue
+//!     })?;
+//! }
+//! assert_eq!(texts, ["Hello"]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod buffer_pool;
 pub mod codec;

@@ -14,6 +14,46 @@
 //! - `throttled_log`: suppression of repeated warnings.
 //!
 //! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
+//!
+//! # Example
+//!
+//! Run the bridge until it has connected to a simulated radio. It does not need a reachable relay
+//! for that.
+//!
+//! ```
+//! use std::{fs, time::Duration};
+//!
+//! use clap::Parser;
+//! use heliograph_bridge::Args;
+//! use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, Seed};
+//! use tokio::{net::TcpListener, sync::oneshot, time::timeout};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let listener = TcpListener::bind("127.0.0.1:0").await?;
+//! let radio_addr = listener.local_addr()?;
+//! let seed = Seed { identity: [1; 32], run: [2; 32] };
+//! let mut radio = heliograph_mesh_sim::listen(RadioSimConfig::default(), &seed, listener)?;
+//!
+//! let dir = tempfile::tempdir()?;
+//! fs::write(dir.path().join("password"), "secret")?;
+//! let args = Args::try_parse_from([
+//!     "heliograph-bridge",
+//!     &format!("--radio={radio_addr}"),
+//!     "--relay=ws://127.0.0.1:1",
+//!     &format!("--password-file={}", dir.path().join("password").display()),
+//!     &format!("--backlog={}", dir.path().join("backlog").display()),
+//! ])?;
+//! let (stop, stopped) = oneshot::channel::<()>();
+//! let bridge = tokio::spawn(heliograph_bridge::run(args, async { _ = stopped.await }));
+//!
+//! let event = timeout(Duration::from_secs(30), radio.next_event()).await?;
+//! assert_eq!(event, Some(RadioSimEvent::Connected));
+//! drop(stop);
+//! bridge.await??;
+//! # Ok(())
+//! # }
+//! ```
 
 mod args;
 mod backlog;

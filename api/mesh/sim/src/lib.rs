@@ -15,6 +15,28 @@
 //! - `driver`: runs the simulator on a socket.
 //!
 //! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
+//!
+//! # Example
+//!
+//! Send a text between two radios in simulated time.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use heliograph_mesh_sim::{RadioSim, RadioSimConfig, RadioSimEvent, Seed};
+//!
+//! let config = RadioSimConfig { nodes: 2, ..RadioSimConfig::default() };
+//! let mut sim = RadioSim::new(config, &Seed { identity: [1; 32], run: [2; 32] })?;
+//! let gateway = sim.node_numbers().next().unwrap();
+//!
+//! // The radios first announce their public keys to each other.
+//! (0..30).for_each(|second| sim.tick(Duration::from_secs(second)));
+//! sim.send_text(1, gateway, "Hello", Duration::from_secs(30))?;
+//! (30..60).for_each(|second| sim.tick(Duration::from_secs(second)));
+//!
+//! assert!(sim.take_events().contains(&RadioSimEvent::Delivered { radio: 1, to: gateway }));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod client_api;
 #[cfg(test)]

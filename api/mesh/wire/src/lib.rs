@@ -11,6 +11,26 @@
 //! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
 //!
 //! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
+//!
+//! # Example
+//!
+//! Broadcast a text on the default channel, then parse and decrypt it as a receiver would.
+//!
+//! ```
+//! use heliograph_mesh_wire::{Channel, Data, Envelope, NodeNum, PacketBuilder};
+//!
+//! let channel = Channel::new("LongFast", &[1])?;
+//! let sender: NodeNum = "!a1b2c3d4".parse()?;
+//! let packet_id = 42;
+//! let bytes = PacketBuilder::new(sender, NodeNum::BROADCAST, packet_id)
+//!     .channel_envelope(&channel, &Data::text("Hello"), sender)
+//!     .to_bytes();
+//!
+//! let packet = Envelope::parse(&bytes)?.packet.unwrap();
+//! let data = channel.decrypt(packet.encrypted().unwrap(), packet.sender(), packet.id)?;
+//! assert_eq!(data.as_text(), Some("Hello"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod channel;
 mod hops;

@@ -2,6 +2,32 @@
 //!
 //! The client authenticates a server by its public key alone, and can optionally present its own
 //! key.
+//!
+//! # Example
+//!
+//! Exchange greetings on a [`MessageStream`]. Here, an in-memory pipe replaces the network. With a
+//! real server, call [`MosaicConnection::connect`] and then [`MosaicConnection::request`], which
+//! sends the first message and returns the stream.
+//!
+//! ```
+//! use heliograph_mosaic_client::MessageStream;
+//! use heliograph_mosaic_wire::{MosaicMessage, ResultCode, VERSION};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (client, server) = tokio::io::duplex(1024);
+//! let (mut client, mut server) = (MessageStream::new(client), MessageStream::new(server));
+//!
+//! client.send(&MosaicMessage::Hello(VERSION, vec![1])).await?;
+//! if let MosaicMessage::Hello(version, applications) = server.recv().await? {
+//!     server.send(&MosaicMessage::HelloAck(ResultCode::SUCCESS, version, applications)).await?;
+//! }
+//! # drop(server);
+//! let response = client.recv().await?;
+//! assert_eq!(response, MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, vec![1]));
+//! # Ok(())
+//! # }
+//! ```
 
 mod verifier;
 

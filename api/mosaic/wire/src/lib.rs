@@ -12,6 +12,38 @@
 //! The layouts follow version 0.8.0 of the specification (`github.com/mikedilger/mosaic-spec`). The
 //! message header follows later pages of the specification, as do all implementations that exchange
 //! records. `docs/reference/mosaic.md` covers the points that the specification leaves open.
+//!
+//! # Example
+//!
+//! Sign a post, then verify it and match it against a filter as a server would.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use heliograph_mosaic_wire::{
+//!     Filter, FilterElement, Kind, Record, RecordDraft, SecretKey, Timestamp,
+//! };
+//!
+//! // A real key must be random.
+//! let key = SecretKey::new(&[7; 32]);
+//! let now = Timestamp::from_unix(Duration::from_secs(1_750_000_000));
+//! let draft = RecordDraft {
+//!     kind: Kind::MICROBLOG_ROOT,
+//!     nonce: [1; 8],
+//!     author: key.public_key(),
+//!     timestamp: now,
+//!     is_from_author: false,
+//!     tags: &[],
+//!     payload: b"Hello",
+//! };
+//! let bytes = draft.sign(&key)?.bytes().clone();
+//!
+//! let record = Record::verify(bytes)?;
+//! assert_eq!(record.payload(), b"Hello");
+//! let filter = Filter::new(&[FilterElement::Authors(vec![key.public_key()])])?;
+//! assert!(filter.matches(&record, now));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod bootstrap;
 mod certificate;

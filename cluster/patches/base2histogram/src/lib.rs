@@ -7,6 +7,23 @@
 //! The workspace's `Cargo.toml` selects it with `[patch.crates-io]`. An openraft version that needs
 //! more of the API fails to compile, and a workspace test fails if the original crate returns.
 //! Heliograph does not use this crate directly.
+//!
+//! # Example
+//!
+//! Record batch sizes and read their percentiles.
+//!
+//! ```
+//! use base2histogram::Histogram;
+//!
+//! let mut batch_sizes: Histogram = Histogram::new();
+//! batch_sizes.record_n(4, 99);
+//! batch_sizes.record(1000);
+//!
+//! assert_eq!(batch_sizes.total(), 100);
+//! assert_eq!(batch_sizes.permille(500), 4);
+//! // Values are rounded down to the lower bound of their bucket.
+//! assert_eq!(batch_sizes.permille(999), 896);
+//! ```
 
 mod chart;
 mod histogram;
