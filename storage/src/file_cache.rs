@@ -47,8 +47,8 @@ pub(crate) struct LazyFile {
 }
 
 impl LazyFile {
-    /// Creates a lazy handle in `cache`. The file must remain at `path` until [`LazyFile::pin`] is
-    /// called.
+    /// Creates a file handle that opens `path` on first use, through `cache`. The cache may close
+    /// the file at any time, so the file must remain at `path` until [`LazyFile::pin`] is called.
     pub(crate) fn new(cache: &Arc<FileCache>, path: &Path, options: &OpenOptions) -> Self {
         Self {
             path: path.to_owned(),
@@ -117,7 +117,8 @@ mod tests {
             }
         }
         assert_eq!(count_open_files(dir.path()), MAX_OPEN_FILES);
-        // A pinned file stays readable after deletion, even when many other files are opened.
+        // Check that `pin` keeps a deleted file readable, even after the cache has opened many
+        // other files.
         files[0].pin().unwrap();
         fs::remove_file(dir.path().join("0")).unwrap();
         files.iter().skip(1).for_each(|file| drop(file.get().unwrap()));

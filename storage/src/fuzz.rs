@@ -43,10 +43,11 @@ fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Splits the input into two segment files in the empty directory `dir` and opens the log.
+/// Fuzz target for log recovery. Writes the input as two segment files in the empty directory
+/// `dir`, and opens them as a Raft log.
 ///
-/// Opening must terminate without a panic. Reopening with segment indexes must give the same
-/// result.
+/// Opening must terminate without a panic. Opening the log again, with index files for its
+/// segments, must give the same result.
 pub fn log_reader(dir: &Path, input: &[u8]) {
     let split_at = input.first().map_or(0, |first| usize::from(*first) * input.len() / 256);
     for (sequence, bytes) in [(1, &input[..split_at]), (2, &input[split_at..])] {
@@ -71,7 +72,8 @@ pub fn log_reader(dir: &Path, input: &[u8]) {
     );
 }
 
-/// Makes the snapshot header valid and fixes the block checksums.
+/// Returns the fuzz input with a valid snapshot header and valid block checksums, so that the
+/// parser accepts it. Some inputs are left unchanged to test rejection.
 fn fix_snapshot_checksums(input: &[u8]) -> Vec<u8> {
     const BLOCK_BYTES: usize = 64 * 1024;
     let mut file = input.to_vec();
@@ -105,7 +107,8 @@ pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file)
         .expect("the test directory should be writable");
     let snapshots = match FileSnapshots::open(dir) {
-        // A valid file from a newer release must not be treated as corrupt.
+        // Stop if the input looks like a snapshot from a newer release. The store must reject such
+        // a file with this error instead of treating it as corrupt.
         Err(crate::Error::UnsupportedVersion { .. }) => return,
         opened => opened.expect("the snapshot directory should open"),
     };

@@ -13,9 +13,11 @@ const ENV_VAR: &str = "HELIOGRAPH_MUTANT";
 pub enum InjectedBug {
     /// The log reports a write as durable before syncing it.
     AckBeforeSync,
-    /// A leader acts without confirming that a majority still follows it.
+    /// A Raft leader acts without first confirming that a majority of replicas still accept it as
+    /// leader.
     NoFence,
-    /// A message acknowledgement succeeds without being written to the Raft log.
+    /// The relay reports success when a recipient acknowledges a message, but does not write the
+    /// acknowledgement to the Raft log.
     AcksNotReplicated,
 }
 

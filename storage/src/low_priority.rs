@@ -3,8 +3,9 @@
 
 use std::{panic, sync::mpsc, thread};
 
-/// Increase in the thread's nice value. Under CPU contention, the thread gets about a third of the
-/// CPU time of a normal thread (see `sched(7)`). On an idle CPU it is not limited.
+/// Amount added to a background thread's Linux nice value, to lower its priority. When the CPU is
+/// busy, the thread gets about a third of the CPU time of a normal thread (see `sched(7)`). On an
+/// idle CPU, the thread runs at full speed.
 const NICENESS_INCREMENT: i32 = 5;
 /// The highest nice value that Linux allows.
 const MAX_NICENESS: i32 = 19;

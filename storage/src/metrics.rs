@@ -71,8 +71,8 @@ pub const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "heliograph_storage_oldest_key_age_seconds",
-        "Seconds since the epoch of the oldest storage key began. Messages acknowledged before \
-         then cannot be recovered from this disk",
+        "Seconds since the key rotation period of the oldest storage key began. Messages \
+         acknowledged before that time cannot be recovered from this disk",
     ),
 ];
 /// Names and descriptions of the storage histograms.
@@ -127,8 +127,9 @@ pub(crate) fn snapshot_installed() {
     counter!("heliograph_storage_snapshots_installed_total").increment(1);
 }
 
-/// Cached handles for the metrics that change on every log sync, because seven lookups per sync are
-/// visible in a CPU profile. They bind to the recorder that is installed at first use.
+/// Cached handles for the metrics that change on every sync of the Raft log. Looking up all seven
+/// metrics on each sync would use measurable CPU time. The handles use the metrics recorder that is
+/// installed when they are first used.
 struct LogMetrics {
     writes: Counter,
     append_bytes: Counter,
@@ -193,7 +194,8 @@ pub(crate) fn storage_keys(keys: usize) {
     gauge!("heliograph_storage_keys").set(keys as f64);
 }
 
-/// Records the time since the epoch of the oldest storage key began.
+/// Records the age of the oldest storage key, measured from the start of the key rotation period in
+/// which it was generated.
 pub(crate) fn oldest_key_age(age_ms: u64) {
     gauge!("heliograph_storage_oldest_key_age_seconds").set(age_ms as f64 / 1000.0);
 }

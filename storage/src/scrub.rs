@@ -7,6 +7,7 @@ pub struct ScrubStep {
     pub bytes: u64,
     /// Number of corrupt locations found.
     pub corruptions: u32,
-    /// Whether this step completed the pass. The next step then starts a new pass.
+    /// Whether this scrub step reached the end of the stored data. The next step then starts again
+    /// from the beginning.
     pub is_last: bool,
 }

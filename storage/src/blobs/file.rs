@@ -1,5 +1,5 @@
-//! File-based blob store. Each chunk is written to `new/NUMBER`, then renamed to
-//! `GROUP/BLOB-INDEX`.
+//! Stores blobs (data too large for the Raft log) as one file per chunk. Each chunk is first
+//! written to the temporary file `new/NUMBER`, then renamed to `GROUP/BLOB-INDEX`.
 
 use std::{
     collections::BTreeSet,
@@ -118,7 +118,8 @@ impl FileBlobStore {
         Ok(())
     }
 
-    /// Renames a synced temporary file to its final path and syncs the directory.
+    /// Makes a written blob chunk visible: renames its synced temporary file to the final path, and
+    /// syncs the directory.
     fn publish(&self, group: GroupId, temp_path: &Path, target: &Path) -> Result<(), Error> {
         loop {
             let groups = self.groups.read();

@@ -56,10 +56,11 @@ pub trait BlobStore: Send + Sync + 'static {
     /// This does not read or verify the chunk's data.
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum>;
 
-    /// Returns `true` if the chunk's file definitely does not exist. Does not open the file.
+    /// Returns `true` if the file of a blob chunk definitely does not exist. Does not open the
+    /// file.
     ///
-    /// A chunk that is temporarily unreadable, for example for lack of file descriptors, is not
-    /// absent.
+    /// Returns `false` for a chunk that exists but is temporarily unreadable, for example because
+    /// the process has no free file descriptors.
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool;
 
     /// Computes the blob's checksum from the headers of its first `chunk_count` chunks, using

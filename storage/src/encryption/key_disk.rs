@@ -79,8 +79,8 @@ impl KeyDir {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|source| io_error("open", &path, source))?;
         lock(&file).map_err(|errno| io_error("lock", &path, errno.into()))?;
-        // Sync the parent directories, because keys are durable only if a newly created directory
-        // is too.
+        // The key directory may have just been created. Sync its parent directories, so that a
+        // power loss cannot remove the directory and the keys in it.
         for ancestor in
             dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()).take(2)
         {
@@ -156,8 +156,9 @@ fn read_key_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     Ok(content)
 }
 
-/// Key files in memory, for tests and simulations: survives a [`Keyring`](super::Keyring), can be
-/// inspected, and opened again.
+/// A simulated disk that holds key files in memory, for tests and simulations. The files remain
+/// after their [`Keyring`](super::Keyring) is dropped, so a test can inspect them or open them
+/// again.
 #[derive(Clone, Default)]
 pub struct MemoryKeyDisk {
     inner: Arc<Mutex<MemoryKeys>>,
@@ -249,7 +250,8 @@ impl KeyDisk for MemoryKeyDisk {
 
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
         let mut inner = self.inner.lock();
-        // Overwrite and delete are separate writes so that a power loss can occur between them.
+        // Overwrite and delete the key file in two separate writes, so that a test can simulate a
+        // power loss between the two steps.
         inner.write(|files| {
             files.entry(key_id).and_modify(|file| file.clone_from(&filler.to_vec()));
         })?;

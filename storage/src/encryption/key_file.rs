@@ -19,9 +19,11 @@ const CRC_OFFSET: usize = KEY_OFFSET + KEY_BYTES;
 pub(super) struct KeyFile {
     /// The key's id. Ids increase in the order that keys are generated.
     pub(super) id: u32,
-    /// The key epoch in which the key was generated.
+    /// Number of the key epoch in which this key was generated. A key epoch is the period between
+    /// two key rotations.
     pub(super) epoch: u32,
-    /// Start of the key's epoch, in milliseconds since the Unix epoch by this node's clock.
+    /// Start of the key rotation period in which this key was generated, as Unix time in
+    /// milliseconds from this node's clock.
     pub(super) epoch_start_ms: u64,
     /// The secret key bytes.
     pub(super) secret: Secret,

@@ -18,8 +18,9 @@ use super::{
 };
 use crate::{Error, metrics};
 
-/// Upper bound for a new keyring's random first key id. A random start distinguishes the keyring
-/// from a lost one, and the bound leaves enough ids for future keys.
+/// Upper bound for the first key id of a new keyring. The first id is random, so that data
+/// encrypted by an earlier, lost keyring does not appear to use the new keys. The bound leaves
+/// enough ids for future keys.
 const MAX_FIRST_KEY_ID: u32 = 1 << 30;
 /// Key files with this id or higher are ignored, so that a stray file cannot exhaust the id space.
 const MAX_KEY_ID: u32 = 1 << 31;
@@ -34,7 +35,8 @@ pub type KeyEntropy = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 /// earlier epochs and destroys their keys.
 #[derive(Clone)]
 pub struct Keyring {
-    /// `None` if encryption is disabled.
+    /// The keys and their storage, shared by all clones of the keyring. `None` if encryption is
+    /// disabled.
     inner: Option<Arc<Inner>>,
 }
 
@@ -43,7 +45,7 @@ struct Inner {
     entropy: KeyEntropy,
     state: RwLock<State>,
     stores: Mutex<Vec<Weak<dyn EncryptedStore>>>,
-    /// Serializes key rotation and retirement.
+    /// Ensures that only one thread at a time rotates the storage key or retires old keys.
     rotation_lock: Mutex<()>,
     /// Whether the key directory was empty when the keyring was opened.
     is_new: bool,
@@ -54,8 +56,8 @@ struct State {
     current: Arc<StorageKey>,
     /// The epoch of each key, indexed by key id.
     epochs: BTreeMap<u32, Epoch>,
-    /// Ids of corrupt or already overwritten key files, which are deleted when keys are next
-    /// destroyed.
+    /// Ids of key files that hold no usable key, because they are corrupt or were already
+    /// overwritten. These files are deleted the next time old keys are destroyed.
     stale_files: BTreeSet<u32>,
 }
 
@@ -72,18 +74,22 @@ pub struct KeyStatus {
     pub current: u32,
     /// Id of the oldest key. Equals `current` if there is only one key.
     pub oldest: u32,
-    /// Start of the current key epoch, in milliseconds since the Unix epoch by this node's clock.
+    /// Time of the last key rotation, or of the keyring's creation if there was none. This is Unix
+    /// time in milliseconds from this node's clock.
     pub epoch_start_ms: u64,
-    /// Start of the oldest key's epoch, in milliseconds since the Unix epoch.
+    /// Start of the key rotation period in which the oldest key was generated, as Unix time in
+    /// milliseconds.
     pub oldest_epoch_start_ms: u64,
-    /// Id of the first key of the current epoch. Keys with lower ids are due to be destroyed.
+    /// Id of the first key of the current key rotation period. Keys with lower ids are older and
+    /// will be destroyed.
     pub first_in_epoch: u32,
     /// Number of keys in the keyring.
     pub key_count: usize,
 }
 
 impl KeyStatus {
-    /// Returns `true` if keys from earlier epochs have not been destroyed yet.
+    /// Returns `true` if keys from before the last key rotation still exist and are waiting to be
+    /// destroyed.
     pub fn is_retiring(&self) -> bool {
         self.oldest < self.first_in_epoch
     }
@@ -92,14 +98,14 @@ impl KeyStatus {
 /// Result of one call to [`Keyring::retire_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetirementProgress {
-    /// Retirement is complete: only keys of the current epoch remain.
+    /// All keys from before the last key rotation have been destroyed.
     Complete,
     /// This many bytes were re-encrypted. Call `retire_step` again to continue.
     Reencrypted(u64),
-    /// A store is re-encrypting in the background, or a write still uses an old key. Retry after a
-    /// short delay.
+    /// The old keys cannot be destroyed yet. Either a store is still re-encrypting its data in the
+    /// background, or a write in progress uses an old key. Retry after a short delay.
     Waiting,
-    /// This many keys were destroyed.
+    /// The old storage keys were destroyed. The value is the number of destroyed keys.
     Destroyed(usize),
 }
 
@@ -253,15 +259,16 @@ impl Keyring {
         if !inner.has_keys_below(first_id) {
             return Ok(RetirementProgress::Complete);
         }
-        // New writes never use an old key. Once writes in progress finish, the stores have recorded
-        // all data under old keys.
+        // Wait for writes in progress that use an old key. New writes always use the current key,
+        // so after this wait each store knows about all of its data that needs re-encryption.
         if inner.state.read().keys.range(..first_id).any(|(_, key)| key.is_in_use()) {
             return Ok(RetirementProgress::Waiting);
         }
         let stores = inner.stores.lock().clone();
         let mut is_waiting = false;
         for store in stores {
-            // A closed store cannot report which keys it still needs.
+            // Fail if a store has been closed, because it cannot report whether its data still
+            // needs the old keys.
             let store = store.upgrade().ok_or(Error::Closed)?;
             match store.reencrypt(first_id)? {
                 ReencryptProgress::Reencrypted(bytes) => {
@@ -298,12 +305,13 @@ impl Keyring {
         }
     }
 
-    /// Returns an encryptor for the current key. Use it for one write, and drop it after the store
-    /// has recorded that write as live.
+    /// Returns an encryptor for the current storage key. The key cannot be destroyed while the
+    /// encryptor exists. Use the encryptor for one write, and drop it only after the store has
+    /// recorded that the written data needs this key.
     pub(crate) fn encryptor(&self) -> Encryptor {
         let key = self.inner.as_ref().map(|inner| {
-            // Acquire the key under the lock so that no write starts with the old key after a
-            // rotation.
+            // Mark the key as in use while holding the keyring's lock. Otherwise a write could
+            // start with the old key after a key rotation.
             let state = inner.state.read();
             state.current.acquire();
             state.current.clone()
@@ -311,8 +319,9 @@ impl Keyring {
         Encryptor { key, is_paused: false }
     }
 
-    /// Resumes a paused encryptor. Returns `false` if its key epoch has ended, in which case the
-    /// data it encrypted must be discarded.
+    /// Makes a paused encryptor protect its key from destruction again. Returns `false` if the
+    /// storage key has been rotated since the encryptor was created. The caller must then discard
+    /// the data that it encrypted.
     pub(crate) fn resume(&self, encryptor: &mut Encryptor) -> bool {
         let (Some(inner), Some(key)) = (&self.inner, &encryptor.key) else { return true };
         let state = inner.state.read();
@@ -401,8 +410,9 @@ impl Encryptor {
         if self.key.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 }
     }
 
-    /// Allows the key to be destroyed until [`Keyring::resume`] is called. Use this during work
-    /// that may never finish.
+    /// Stops protecting this encryptor's key from destruction, until [`Keyring::resume`] is called.
+    /// Use this during work that may never finish, so that the work cannot keep an old key alive
+    /// forever.
     pub(crate) fn pause(&mut self) {
         if let Some(key) = self.key.as_ref().filter(|_| !self.is_paused) {
             key.release();

@@ -1,4 +1,5 @@
-//! The segment log's only clock access, used to pace and measure syncs.
+//! The only place where the on-disk Raft log reads the clock. The log uses the time to limit how
+//! often it syncs, and to measure how long syncs take.
 //!
 //! Using the real clock is safe here. Simulations use [`MemoryLog`](crate::MemoryLog) instead of
 //! the writer thread, and no durability guarantee depends on time.

@@ -18,12 +18,15 @@ use super::{
 };
 use crate::{Error, GroupId, LogEntry, LogPosition, encryption::KeyView};
 
-/// Maximum bytes relocated per compaction step, which takes the writer a few milliseconds.
+/// Maximum bytes of log entries that one compaction step copies to the end of the log. Copying this
+/// much takes the writer thread a few milliseconds.
 const MAX_STEP_BYTES: u64 = 1 << 20;
-/// A segment is compacted when its live bytes are at most its size divided by this value.
+/// A log segment is compacted when the entries that are still needed take up at most
+/// `1 / LIVE_RATIO_DIVISOR` of its size.
 const LIVE_RATIO_DIVISOR: u64 = 4;
-/// Number of dead segments that may wait behind the oldest segment before it is compacted
-/// regardless of its live ratio.
+/// Limit on wasted log space, in segments. Segments are deleted oldest first, so the oldest segment
+/// can block the deletion of unneeded newer ones. When the log is larger than twice its needed
+/// entries plus this many segments, the oldest segment is compacted even if it is mostly in use.
 const MAX_PINNED_SEGMENTS: u64 = 4;
 
 const REASON_TRUNCATED: &str = "the file ends before a synced log entry";
@@ -37,11 +40,12 @@ pub(super) struct Compaction {
     remaining: VecDeque<(GroupId, u64)>,
 }
 
-/// Selects the entries that a compaction relocates.
+/// Selects which entries of a segment log compaction copies to the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryFilter {
     All,
-    /// Entries that are unencrypted or use a key with a lower id than this.
+    /// Selects log entries that are unencrypted, or whose encryption key has an id lower than the
+    /// given one.
     KeyOlderThan(u32),
 }
 
@@ -54,7 +58,8 @@ impl EntryFilter {
     }
 }
 
-/// Entries to rewrite as one record at the end of the log.
+/// Log entries of one Raft group that compaction copies from an old segment to the end of the log,
+/// as one record.
 #[derive(Debug)]
 pub(super) struct Relocation {
     pub(super) group: GroupId,
@@ -104,7 +109,8 @@ impl Inner {
 }
 
 impl Compaction {
-    /// Starts a compaction by listing the live entries in `segment` that match `filter`.
+    /// Starts compacting a log segment. Lists the entries in `segment` that are still needed and
+    /// match `filter`, so that later steps can copy them.
     pub(super) fn new(inner: &Inner, segment: u64, filter: EntryFilter) -> Compaction {
         let is_selected =
             move |location: &EntryLocation| location.segment == segment && filter.matches(location);
@@ -120,12 +126,13 @@ impl Compaction {
         self.remaining.is_empty()
     }
 
-    /// Reads the next entries to relocate. If an entry is unreadable, its group is marked corrupt.
+    /// Reads the next log entries that compaction must copy out of the segment. If an entry is
+    /// unreadable, its Raft group is marked corrupt.
     pub(super) fn step(&mut self, shared: &Shared) -> Result<Vec<Relocation>, Error> {
         let (spans, keys) = {
             let inner = shared.inner.lock();
-            // The view has the keys of all live entries, because a key is destroyed only after its
-            // entries are re-encrypted.
+            // The current keys can decrypt every entry that is still needed, because a key is
+            // destroyed only after its entries are re-encrypted.
             (self.take_spans(&inner), shared.config.keys.view())
         };
         let mut relocations: Vec<Relocation> = Vec::new();

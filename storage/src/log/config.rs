@@ -32,7 +32,8 @@ pub struct SegmentLogConfig {
     /// Maximum bytes of recent entries cached for all groups together. Each group gets an equal
     /// share, but at least 64 KiB.
     pub max_total_cache_bytes: usize,
-    /// Minimum time between syncs under load. A write to an idle log never waits.
+    /// Minimum time between two syncs while the log is busy, so that more writes share each sync. A
+    /// write to an idle log is synced immediately.
     pub min_sync_interval: Duration,
     /// Write calls block while this many bytes are queued.
     pub max_queue_bytes: usize,
@@ -45,7 +46,8 @@ pub struct SegmentLogConfig {
     pub salt: u64,
     /// The keyring used to encrypt entries.
     pub keys: Keyring,
-    /// The records that the log must contain, according to the node's other files.
+    /// The minimum number of log records that each Raft group must have, according to the node's
+    /// other files. Recovery uses this to detect lost records.
     pub expectations: LogExpectations,
 }
 
@@ -55,20 +57,22 @@ impl SegmentLogConfig {
         SegmentLogConfig {
             dir: dir.into(),
             segment_bytes: DEFAULT_SEGMENT_BYTES,
-            // A shard has one entry in flight at a time, and this fits two of the largest entries
-            // (1 MiB). Followers that lag further are served from disk.
+            // The entry cache of a group holds two of the largest Raft entries (1 MiB each). That
+            // is enough, because a shard replicates only one entry at a time. Entries for followers
+            // that are further behind are read from disk.
             max_group_cache_bytes: 2 << 20,
-            // With 16 shards, each gets 512 KiB: about 1 second of 256-byte messages at 1,000 per
-            // second.
+            // With 16 shards, each shard gets 512 KiB of entry cache. That holds about 1 second of
+            // traffic at 1,000 messages of 256 bytes per second.
             max_total_cache_bytes: 8 << 20,
-            // A sync on local NVMe takes about 0.1 ms. Waiting 10 times as long lets batches form
-            // under load.
+            // A sync on a local NVMe disk takes about 0.1 ms. Under load, waiting 10 times as long
+            // between syncs lets many writes share one sync.
             min_sync_interval: Duration::from_millis(1),
-            // This is about 0.1 s of writes at 500 MB/s. A longer queue would only add latency.
+            // A disk that writes 500 MB/s empties a full write queue in about 0.1 s. A longer queue
+            // would only add latency.
             max_queue_bytes: 64 << 20,
             max_queue_writes: 64 << 10,
-            // This is large enough to use the disk's full bandwidth, yet delays a vote by at most
-            // about 10 ms.
+            // A write batch of this size uses the disk's full bandwidth. A Raft vote that is queued
+            // behind such a batch waits at most about 10 ms.
             max_batch_bytes: 8 << 20,
             salt,
             keys: Keyring::unencrypted(),
@@ -83,7 +87,8 @@ impl SegmentLogConfig {
     }
 }
 
-/// The minimum contents of the log, according to the node's other files.
+/// The minimum number of log records that each Raft group must have, according to the node's other
+/// files.
 ///
 /// A group with fewer records has lost data and is reported as corrupt. See
 /// [`log_expectations`](crate::log_expectations).

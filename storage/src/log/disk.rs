@@ -95,12 +95,14 @@ impl DiskFile for File {
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
-        // This is only a hint. If it fails, the later read waits for the disk.
+        // Ignore errors, because prefetching is only an optimization. Without it, the later read
+        // just waits for the disk.
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::WillNeed);
     }
 
     fn drop_page_cache(&self, offset: u64, bytes: u64) {
-        // This is only a hint. If it fails, the later read comes from the page cache.
+        // Ignore errors, because evicting data from the page cache is only a hint to the kernel. If
+        // the eviction fails, the later read uses the cached data instead of the disk.
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }
 

@@ -76,8 +76,8 @@ impl MemoryLogDisk {
         Arc::new(Self { groups: Mutex::new(self.groups.lock().clone()) })
     }
 
-    /// Simulates losing the end of the log. All groups become corrupt, because the real log could
-    /// not determine whose records were lost.
+    /// Simulates losing the end of the Raft log. This marks all groups as corrupt, because the
+    /// on-disk log could not tell which groups owned the lost records.
     pub fn corrupt_tail(&self) {
         self.groups.lock().values_mut().for_each(|state| state.is_corrupt = true);
     }
@@ -233,7 +233,7 @@ impl MemoryGroup {
 
 fn apply(groups: &mut Groups, op: &WriteOp) {
     match op {
-        // An empty append completes in order but does not create the group.
+        // An append without entries changes nothing. In particular, it must not create the group.
         WriteOp::Append(_, entries) if entries.is_empty() => (),
         WriteOp::Append(group, entries) => {
             let state = groups.entry(*group).or_default();
@@ -345,7 +345,7 @@ impl LogStore for MemoryLog {
     fn corruption(&self, group: GroupId) -> Option<Error> {
         let inner = self.inner.lock();
         let is_corrupt = inner.visible.get(&group).is_some_and(|state| state.is_corrupt);
-        let reason = "records after this group's last record are unreadable";
+        let reason = "the log is unreadable after this group's last known record";
         is_corrupt.then(|| Error::Corruption { path: PathBuf::new(), offset: 0, reason })
     }
 

@@ -304,12 +304,13 @@ impl LogStore for SegmentLog {
         }
         self.shared.work_available.notify_all();
         self.shared.queue_not_full.notify_all();
-        // The first caller takes the threads and joins them. A concurrent `close` returns
-        // immediately.
+        // Only the first call to `close` stops the log's threads and waits for them. A concurrent
+        // call finds no threads and returns immediately.
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             threads.reader.stop();
-            // If the writer panicked, it has already marked the log as failed.
+            // Ignore a panic of the writer thread, because the thread has then already marked the
+            // log as failed.
             let _ = threads.writer.join();
             self.shared.inner.lock().phase = Phase::Closed;
         }

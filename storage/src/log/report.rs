@@ -34,12 +34,12 @@ pub struct TornWrite {
     pub offset: u64,
 }
 
-/// Result of recovering the log at startup.
+/// Result of recovering the Raft log at startup.
 ///
-/// A group in `corrupt_groups` has lost durable records. Its writes fail with
+/// A group in `corrupt_groups` has lost records that were already synced. Its writes fail with
 /// [`Error::Corruption`], so it cannot vote. After
-/// [`LogStore::drop_group`](crate::LogStore::drop_group) deletes it, the replica rejoins as a
-/// learner and is re-seeded.
+/// [`LogStore::drop_group`](crate::LogStore::drop_group) deletes the group, the replica rejoins as
+/// a learner and copies its data from the leader again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// Groups that lost records, each with the location where the loss was detected.
@@ -48,7 +48,7 @@ pub struct RecoveryReport {
     pub groups: BTreeMap<GroupId, GroupLogState>,
     /// All corrupt locations, including those that affect no group.
     pub corruptions: Vec<Corruption>,
-    /// The unfinished write at the end, if there was one.
+    /// The incomplete write that recovery found and discarded at the end of the log, if any.
     pub torn_write: Option<TornWrite>,
     /// Number of segment files.
     pub segments: usize,

@@ -24,7 +24,8 @@ const REASON_CORRUPT: &str = "synced log data is corrupt";
 /// State of a log scrub in progress.
 #[derive(Default)]
 pub(super) struct LogScrubber {
-    /// Sequence number of the last fully scrubbed segment.
+    /// Sequence number of the last log segment whose checksums the scrubber has completely
+    /// verified.
     last_completed: u64,
     current: Option<SegmentCursor>,
     groups: GroupTracker,
@@ -33,9 +34,11 @@ pub(super) struct LogScrubber {
 /// Tracks each group's record numbers during a scrub to detect lost records.
 #[derive(Default)]
 struct GroupTracker {
-    /// Number of each group's last record, or `None` until a state record has been read.
+    /// The record number of each Raft group's last log record. `None` until the scrubber has read
+    /// the summary of all groups at the start of a segment.
     record_numbers: Option<RecordNumbers>,
-    /// Groups that lost records, each with the segment where the loss was detected.
+    /// Raft groups that lost log records, each with the sequence number of the segment where the
+    /// loss was detected.
     affected: BTreeMap<GroupId, u64>,
 }
 
@@ -45,13 +48,15 @@ type RecordNumbers = BTreeMap<GroupId, u64>;
 struct SegmentCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
-    /// Synced length of the segment, in bytes, when the scrubber started reading it.
+    /// Byte offset at which the scrubber stops reading this log segment. This is the segment's
+    /// synced length at the time the scrubber started on it.
     limit: u64,
     offset: u64,
     chain: Option<CrcChain>,
-    /// Offset of the first corrupt data found in the segment.
+    /// Byte offset of the first corrupt data that the scrubber found in this log segment, if any.
     first_corrupt_offset: Option<u64>,
-    /// Each group's expected record number at `limit`. Set only for the active segment.
+    /// The record number that each Raft group must have reached when the scrubber arrives at
+    /// `limit`. Set only for the segment that is currently being written.
     record_numbers: Option<RecordNumbers>,
 }
 
@@ -91,8 +96,8 @@ impl LogScrubber {
         let (sequence, segment) = inner.segments.range(self.last_completed + 1..).next()?;
         let is_active = inner.segments.last_key_value().map(|(last, _)| last) == Some(sequence);
         if *sequence != self.last_completed + 1 {
-            // Segments were deleted since the last step, so the tracked record numbers are no
-            // longer valid.
+            // Log segments were deleted since the last scrub step. The scrubber has missed their
+            // records, so forget the record numbers that it tracked for each group.
             self.groups.record_numbers = None;
         }
         let written =
@@ -124,7 +129,8 @@ impl SegmentCursor {
         let record_end =
             peek_record_len(&bytes, first).map_or(0, |record_len| record_len.saturating_add(first));
         if record_end > bytes.len() && record_end <= remaining {
-            // The next record is larger than `max_bytes`, so read it in full.
+            // The next log record is larger than the read limit `max_bytes`. Exceed the limit to
+            // read the whole record, because it can only be verified as a whole.
             read_len = record_end;
             bytes = self.bytes(shared, read_len)?;
         }
@@ -141,20 +147,22 @@ impl SegmentCursor {
         }
         let end = self.offset + read_len as u64;
         let Some(chain) = self.chain else {
-            // Records cannot be verified without the segment header. `finish` marks the groups with
-            // entries here as affected.
+            // The segment header is corrupt, so none of the segment's records can be verified. Skip
+            // the segment. `finish` then notes every group with entries in it as having lost
+            // records.
             self.offset = self.limit;
             return Ok(bytes.len() as u64);
         };
         let parsed = self.parse(shared, &bytes, chain, groups);
-        // A partially read record is read again in the next step, unless the segment ends here.
+        // If the buffer ends in the middle of a log record, the next scrub step reads that record
+        // again from its start. At the end of the segment, there is no next step.
         let is_end = end == self.limit || bytes.len() < read_len;
         self.offset = if is_end { self.limit } else { parsed };
         Ok(bytes.len() as u64)
     }
 
-    /// Verifies the records in `bytes`, which start at `self.offset`. Returns the offset for the
-    /// next read.
+    /// Verifies the checksums of the log records in `bytes`, which were read from the segment at
+    /// `self.offset`. Returns the segment offset for the next read.
     fn parse(
         &mut self,
         shared: &Shared,
@@ -192,8 +200,8 @@ impl SegmentCursor {
                     chain.last_crc = record.previous_crc;
                     offset = found;
                 }
-                // A record that starts near the end of the buffer may be incomplete, so read that
-                // part again.
+                // No valid record follows the corruption in this buffer. The buffer may end in the
+                // middle of a record, so the next step reads its last bytes again.
                 None => {
                     offset = if is_last {
                         bytes.len()
@@ -216,8 +224,8 @@ impl SegmentCursor {
         if self.first_corrupt_offset.is_some()
             && (self.chain.is_none() || groups.record_numbers.is_none())
         {
-            // The lost records cannot be attributed, so every group with live entries in this
-            // segment is affected.
+            // The scrubber cannot tell which groups owned the corrupt records. Assume that every
+            // group that still has entries in this segment lost records.
             let inner = shared.inner.lock();
             let mut resident = inner.written.iter().filter(|(_, written)| {
                 written.locations().any(|(_, location)| location.segment == self.sequence)
@@ -262,7 +270,8 @@ impl SegmentCursor {
 }
 
 impl GroupTracker {
-    /// Updates the tracked record numbers from a valid record, and notes any gap.
+    /// Updates the last known record number of each Raft group from a valid log record. If a number
+    /// was skipped, notes that the group lost records.
     fn record(&mut self, segment: u64, record: &Record<'_>) {
         let (kind, group) = (record.header.kind, record.header.group);
         if kind == RecordKind::State {
@@ -288,7 +297,8 @@ impl GroupTracker {
         }
     }
 
-    /// Marks a group as affected if its tracked record number differs from `expected`.
+    /// Notes that a Raft group lost log records if the last record number that the scrubber saw
+    /// differs from the number in `expected`.
     fn compare(&mut self, segment: u64, expected: &RecordNumbers) {
         let Some(actual) = &self.record_numbers else { return };
         for (group, number) in expected {
@@ -303,7 +313,8 @@ impl GroupTracker {
         let mut inner = shared.inner.lock();
         for (group, segment) in self.affected {
             let path = segment_path(&shared.config.dir, segment);
-            // A segment that has since been deleted held no live data.
+            // Ignore corruption in a segment that has been deleted in the meantime, because only
+            // segments without needed entries are deleted.
             let segment_exists = inner.segments.contains_key(&segment);
             if segment_exists
                 && inner.written.contains_key(&group)

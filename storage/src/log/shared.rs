@@ -35,13 +35,15 @@ use crate::{
 pub(super) enum WriteOp {
     Append(Vec<LogEntry>),
     Vote(Bytes),
-    /// Truncates the log so that this position is the last one.
+    /// Removes all of the Raft group's log entries after this position.
     Truncate(Option<LogPosition>),
     Purge(LogPosition),
     Drop,
-    /// Writes nothing, but runs the callback in queue order.
+    /// Writes nothing to the log. The write's callback still runs, after the callbacks of all
+    /// earlier writes.
     Noop,
-    /// Writes no record, but makes an idle writer sync. See [`crate::LogStore::probe`].
+    /// Checks that the disk still completes syncs. It adds no log record, but makes the writer
+    /// thread sync a file if the log is idle. See [`crate::LogStore::probe`].
     Probe,
 }
 
@@ -54,7 +56,7 @@ pub(super) struct QueuedWrite {
     pub(super) done: WriteCallback,
 }
 
-/// Whether a write to a corrupt group is rejected or accepted.
+/// Selects whether a log write is rejected or accepted when its Raft group is marked corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnCorruption {
     Reject,
@@ -74,9 +76,9 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriterState {
     Busy,
-    /// The writer is waiting for any write.
+    /// The writer thread has no work and sleeps until a write is queued.
     Idle,
-    /// The writer is waiting until the next sync is due.
+    /// The writer thread delays the next sync on purpose, so that more writes can join the batch.
     Lingering,
 }
 
@@ -94,8 +96,9 @@ pub(super) struct Inner {
     pub(super) writer_state: WriterState,
     /// Corrupt segments whose index files have not been deleted yet.
     pub(super) corrupt_segments: BTreeSet<u64>,
-    /// Whether the active segment is corrupt and a new one must be started. The new segment's state
-    /// record lets recovery determine which groups lost records.
+    /// Whether the segment that is being written is corrupt, so that the writer must start a new
+    /// one. A new segment starts with a summary of all groups, from which recovery can tell which
+    /// groups lost records.
     pub(super) needs_roll: bool,
     /// Entries that use a key with a lower id than this must be re-encrypted.
     pub(super) reencrypt_below: u32,
@@ -114,7 +117,8 @@ pub(super) struct Shared {
     pub(super) watermark: SyncWatermark,
 }
 
-/// A byte range of a segment file to read, with the locations of the entries in it.
+/// A byte range of a log segment file that is read in one call, with the locations of the log
+/// entries in that range.
 pub(super) struct ReadSpan {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) segment: u64,
@@ -123,20 +127,23 @@ pub(super) struct ReadSpan {
     pub(super) entries: Vec<(u64, EntryLocation)>,
 }
 
-/// The sources for one read: file ranges for older entries, followed by cached entries.
+/// Describes where to get the log entries for one read request. Older entries come from ranges of
+/// segment files, and newer entries from the in-memory cache.
 #[derive(Default)]
 pub(super) struct ReadPlan {
     pub(super) spans: Vec<ReadSpan>,
     pub(super) cached: Vec<LogEntry>,
-    /// Keys for decrypting the spans, which stay usable even if they are destroyed during the read.
+    /// Keys for decrypting the log entries that are read from disk. These keys stay usable even if
+    /// the keyring destroys them during the read.
     pub(super) keys: KeyView,
 }
 
 impl Shared {
-    /// Queues a write, or fails `done` if the log or group rejects writes.
+    /// Queues a write for the log's writer thread. If the log or the group rejects writes, calls
+    /// `done` with the error instead.
     ///
-    /// `prepare` makes the change visible and returns the operation, or `WriteOp::Noop` if there is
-    /// nothing to write.
+    /// `prepare` must apply the change in memory, so that readers see it. It returns the operation
+    /// to write to disk, or `WriteOp::Noop` if there is nothing to write.
     pub(super) fn enqueue(
         &self,
         group: GroupId,
@@ -172,8 +179,8 @@ impl Shared {
         }
     }
 
-    /// Queues a disk probe. It does not wait for queue space, because a stalled disk never frees
-    /// any.
+    /// Queues a check that the disk still completes syncs. This call does not wait for space in the
+    /// write queue, because the queue never drains while the disk is stalled.
     pub(super) fn probe(&self, done: WriteCallback) {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.write_error() {
@@ -223,8 +230,8 @@ impl Shared {
 }
 
 impl EncryptedStore for Shared {
-    /// Signals the writer thread to re-encrypt entries in the background. A later call reports
-    /// completion.
+    /// Tells the writer thread to re-encrypt, in the background, all log entries whose key is older
+    /// than `min_key_id`. Call this repeatedly until it returns `Done`.
     fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.write_error() {
@@ -255,7 +262,8 @@ impl Inner {
         self.visible.get(&group)?.corruption.clone().map(Error::from)
     }
 
-    /// Marks `segment` as corrupt, and requests a new segment if it is the active one.
+    /// Records that the log segment `segment` is corrupt. If the log is currently writing to that
+    /// segment, also tells the writer thread to start a new one.
     pub(super) fn mark_segment_corrupt(&mut self, segment: u64) {
         self.corrupt_segments.insert(segment);
         self.needs_roll |= self.segments.last_key_value().is_some_and(|(last, _)| *last == segment);
@@ -303,7 +311,8 @@ impl Inner {
         let mut index = range.start.max(first_written.unwrap_or(u64::MAX).min(first_cached));
         while index < end && index < first_cached {
             let Some(location) = written.and_then(|written| written.location(index)) else {
-                // The entry was lost to corruption, so later entries cannot be trusted.
+                // This entry's location is unknown because of corruption. Return only the entries
+                // before it, since later entries cannot be trusted.
                 return Ok(plan);
             };
             if bytes > 0 && bytes + location.payload_len as usize > max_bytes {
@@ -323,8 +332,8 @@ impl Inner {
         Ok(plan)
     }
 
-    /// Adds an entry to the last span if it follows closely in the same file, and otherwise starts
-    /// a new span.
+    /// Adds a log entry to `spans`, the list of file ranges to read. Extends the last range if the
+    /// entry is close to it in the same file. Otherwise, adds a new range.
     pub(super) fn add_to_spans(
         &self,
         spans: &mut Vec<ReadSpan>,
@@ -332,8 +341,8 @@ impl Inner {
         location: EntryLocation,
     ) {
         let (start, bytes) = (u64::from(location.offset), location.bytes());
-        // Entries of different records are separated by headers and possibly by entries of other
-        // groups.
+        // Allow a gap between the entries of one file range. Record headers and other groups'
+        // entries may lie between two consecutive entries of a group.
         let is_near = |span: &&mut ReadSpan| {
             span.segment == location.segment
                 && start >= span.start
@@ -355,8 +364,8 @@ impl Inner {
     }
 }
 
-/// Largest gap within one read span. Reading this many unneeded bytes is cheaper than a second
-/// read.
+/// Maximum unneeded bytes between two log entries that are fetched with a single file read. Reading
+/// this many extra bytes is cheaper than a second read.
 const MAX_SPAN_GAP_BYTES: u64 = 16 << 10;
 
 /// Returns the maximum size of an operation's record in bytes, given the encryption `overhead` per

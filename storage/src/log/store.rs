@@ -24,14 +24,14 @@ pub struct LogEntry {
     pub payload: Bytes,
 }
 
-/// Summary of a group's log: its vote, purge position and last position.
+/// Summary of a Raft group's log: its saved vote, its last purged entry and its last entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLogState {
     /// The last saved Raft vote, as opaque bytes.
     pub vote: Option<Bytes>,
     /// Position of the last purged entry.
     pub purged: Option<LogPosition>,
-    /// Position of the last entry, or `purged` if no entries remain.
+    /// Term and index of the last log entry. If all entries have been purged, this equals `purged`.
     pub last: Option<LogPosition>,
 }
 
@@ -59,11 +59,11 @@ pub trait LogStore: Send + Sync + 'static {
     /// Returns the log state of `group`, or the default state if the group has never been written.
     fn group(&self, group: GroupId) -> GroupLogState;
 
-    /// Returns the number of durable records of `group` since it was last dropped, or 0 if the
-    /// store does not count them.
+    /// Returns how many log records of `group` have been synced since the group was created or last
+    /// deleted. Returns 0 if this store does not count records.
     ///
-    /// Votes, truncations and purges count too. Checkpoints save this number so that the next
-    /// startup can detect lost records.
+    /// Each append, vote, truncation and purge is a record. Checkpoints save this number so that
+    /// the next startup can detect lost records.
     fn durable_record_count(&self, group: GroupId) -> u64 {
         let _ = group;
         0
@@ -72,8 +72,8 @@ pub trait LogStore: Send + Sync + 'static {
     /// Returns the approximate size in bytes of the group's entries after `index`.
     fn bytes_after(&self, group: GroupId, index: u64) -> u64;
 
-    /// Returns the index of the newest entry that is not within the last `bytes` bytes of the
-    /// group's log, or 0 if all entries fit.
+    /// Returns the index up to which the group's log must be purged to keep at most `bytes` bytes
+    /// of its newest entries. Returns 0 if all entries fit in `bytes`.
     ///
     /// Sizes are counted as in [`LogStore::bytes_after`]. The cost is linear in the number of
     /// entries that fit.
@@ -88,8 +88,8 @@ pub trait LogStore: Send + Sync + 'static {
     /// Removes every entry after `index` (all of them for `None`).
     fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback);
 
-    /// Purges entries up to and including `up_to`, which may be past the last entry after a
-    /// snapshot is installed.
+    /// Removes the group's log entries up to and including `up_to`. After a snapshot is installed,
+    /// `up_to` may be beyond the last entry in the log.
     fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback);
 
     /// Deletes all of the group's entries and its vote.
@@ -107,8 +107,8 @@ pub trait LogStore: Send + Sync + 'static {
         max_bytes: usize,
     ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>>;
 
-    /// Returns the corruption error if `group` has lost durable records. A corrupt group rejects
-    /// writes and must be dropped and re-seeded.
+    /// Returns the corruption error if `group` has lost log records that were already synced. A
+    /// corrupt group rejects writes. It must be deleted and then copied again from the leader.
     fn corruption(&self, group: GroupId) -> Option<Error> {
         let _ = group;
         None
@@ -136,10 +136,11 @@ pub trait LogStore: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Checks that the disk completes syncs, without changing the log.
+    /// Checks that the disk still completes syncs, without changing the log. This call never
+    /// blocks.
     ///
-    /// `done` runs after all earlier writes are durable. An idle log syncs a file for the purpose,
-    /// so `done` does not run while the disk is stalled. This call never blocks.
+    /// `done` runs after all earlier writes are durable. If the log is idle, it syncs a file just
+    /// for this check. `done` therefore does not run while the disk is stalled.
     fn probe(&self, done: WriteCallback) {
         self.append(GroupId(0), Vec::new(), done);
     }

@@ -33,8 +33,8 @@ const TEMP_FILE: &str = "synced.new";
 const MAGIC: [u8; 8] = *b"HGSYNCED";
 const VERSION: u32 = 1;
 const SLOT_BYTES: usize = 40;
-/// The watermark alternates between two slots in separate pages, so a torn write loses only the
-/// latest value.
+/// Number of copies of the synced log offset in the watermark file. The copies are in separate disk
+/// pages and are written in turn, so a torn write loses only the latest value.
 const SLOT_COUNT: u64 = 2;
 const SLOT_STRIDE_BYTES: u64 = 4096;
 /// Minimum time between syncs of the watermark. After a power loss, corruption in log data written
@@ -67,7 +67,8 @@ impl SyncedOffset {
         slot
     }
 
-    /// Decodes a slot into its generation and synced offset. Returns `None` if the slot is invalid.
+    /// Decodes one of the two copies in the watermark file. Returns the copy's write counter and
+    /// the synced log offset, or `None` if the copy is invalid.
     fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, SyncedOffset)> {
         let is_valid = slot[..8] == MAGIC
             && u32_at(slot, 8) == VERSION
@@ -99,7 +100,8 @@ impl SyncedOffset {
 pub(super) struct SyncWatermark {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// Generation number of the most recently written slot.
+    /// Counts the writes to the watermark file. The count is stored with each value, so that
+    /// recovery can tell which of the two copies is newer.
     generation: AtomicU64,
     is_synced: AtomicBool,
     synced_at: Mutex<Option<Instant>>,

@@ -28,13 +28,15 @@ use crate::{
     metrics,
 };
 
-/// Batch size at which the log counts as under load and delays the next sync. Smaller batches come
-/// from a few sequential clients, which a delay would only slow down.
+/// If the last sync had at least this many writes, the log is considered busy and delays the next
+/// sync to collect a larger batch. Smaller batches come from a few clients that wait for each
+/// write, and a delay would only slow them down.
 const MIN_WRITES_TO_LINGER: usize = 32;
-/// Size of a head record's body in bytes.
+/// Size in bytes of the body of a head record, which stores the sequence number of the log's first
+/// segment.
 const HEAD_BODY_BYTES: usize = 8;
-/// A probe causes no sync of its own if another sync began this recently. Probes therefore cost a
-/// busy log nothing, and an idle log at most one sync per second.
+/// A disk health check skips its own sync if another sync began within this interval. The checks
+/// therefore add no syncs to a busy log, and at most one sync per second to an idle log.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State owned by the log's writer thread.
@@ -42,17 +44,19 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
     active: ActiveSegment,
-    /// The number of each group's last record.
+    /// The record number of each Raft group's last log record. Each group numbers its records
+    /// consecutively.
     record_numbers: BTreeMap<GroupId, u64>,
     buffer: Vec<u8>,
     compaction: Option<Compaction>,
-    /// Number of writes in the last sync, and the time it started.
+    /// Number of writes in the log's most recent sync, and the time at which that sync started.
     last_sync: Option<(usize, Instant)>,
-    /// Whether the last record in the segment is a sync mark.
+    /// Whether the current segment ends with a sync mark: an empty record that shows that all
+    /// earlier records are durable.
     ends_with_sync_mark: bool,
     /// The value most recently written to the sync watermark.
     last_watermark: SyncedOffset,
-    /// Time of the last sync caused by a probe.
+    /// Time of the last sync that was done only to check that the disk works.
     probed_at: Option<Instant>,
 }
 
@@ -62,7 +66,8 @@ enum WriterAction {
     Close,
 }
 
-/// Compaction work that is written in the same batch as callers' writes.
+/// Log compaction work: entries to copy out of old segments, and segments to delete. The writer
+/// thread adds this work to a normal batch of writes.
 #[derive(Default)]
 struct Maintenance {
     relocations: Vec<Relocation>,
@@ -163,7 +168,8 @@ impl Writer {
         WriterAction::Writes(writes)
     }
 
-    /// Returns the earliest time for the next sync if the log is under load.
+    /// Returns the earliest time at which a busy log may sync again. Returns `None` if the log is
+    /// not busy and may sync immediately.
     fn due(&self) -> Option<Instant> {
         let (writes, started_at) = self.last_sync?;
         (writes >= MIN_WRITES_TO_LINGER).then(|| started_at + self.shared.config.min_sync_interval)
@@ -179,8 +185,8 @@ impl Writer {
     }
 
     fn step(&mut self, writes: Vec<QueuedWrite>) -> Result<(), (Error, Vec<QueuedWrite>)> {
-        // Hold the encryptor until the new entries are counted as live, so that their key is not
-        // destroyed.
+        // The encryptor prevents its storage key from being destroyed. Hold it until the log has
+        // recorded that the new entries use this key.
         let encryptor = self.shared.config.keys.encryptor();
         let result = self.maintenance().and_then(|maintenance| {
             let offsets = self.write(&maintenance, &writes, &encryptor)?;
@@ -204,7 +210,8 @@ impl Writer {
         if idle { self.write_sync_mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
     }
 
-    /// Rewrites and syncs the sync watermark, unless a recent sync shows that the disk works.
+    /// Checks that the disk works by rewriting and syncing the watermark file. Does nothing if
+    /// another sync started recently.
     fn probe(&mut self) -> Result<(), Error> {
         let latest = self.probed_at.max(self.last_sync.map(|(_, started_at)| started_at));
         if latest.is_some_and(|started_at| now() < started_at + MIN_PROBE_INTERVAL) {
@@ -273,7 +280,8 @@ impl Writer {
         }
         self.buffer.clear();
         self.buffer.reserve(bytes);
-        // Relocations go first because they reflect the log's state before this batch's writes.
+        // Write the entries that compaction copies first. They were read before this batch's new
+        // writes, so recovery must also replay them before those writes.
         let relocated = maintenance
             .relocations
             .iter()
@@ -369,8 +377,8 @@ impl Writer {
         let active = &mut self.active;
         let path = || segment_path(&self.shared.config.dir, active.sequence);
         if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
-            // Injected bug: sync only the previous batch, so this batch is acknowledged before it
-            // is durable.
+            // Deliberate bug for chaos tests: sync before writing instead of after. This batch is
+            // then acknowledged before it is durable.
             active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
         }
         let result = active.file.write_at(&self.buffer, active.end);
@@ -424,7 +432,8 @@ impl Writer {
         inner.queue.is_empty()
     }
 
-    /// Deletes the segment files that the head record has removed from the log.
+    /// Deletes the files of segments that are no longer needed. The log must already contain a
+    /// record that moves its start past these segments.
     fn remove_segments(&mut self, dead_segments: &[u64]) -> Result<(), Error> {
         for segment in dead_segments {
             {
@@ -441,8 +450,9 @@ impl Writer {
     /// Updates the sync watermark. This runs after the callbacks so that it does not delay them.
     fn update_watermark(&mut self) -> Result<(), Error> {
         if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
-            // The watermark would let recovery detect the lost writes, but this injected bug must
-            // show as data loss.
+            // Skip the update while the deliberate `AckBeforeSync` bug is enabled. With an
+            // up-to-date watermark file, recovery would report the lost writes, but the chaos tests
+            // need them to be lost silently.
             return Ok(());
         }
         let synced = self.active.synced_offset();
@@ -452,8 +462,9 @@ impl Writer {
         self.shared.watermark.write(synced)
     }
 
-    /// Appends a sync mark when the log is idle, so that recovery can find the synced offset even
-    /// without the watermark file.
+    /// Appends an empty record that shows that all earlier records are synced. The writer does this
+    /// when the log is idle, so that recovery knows the synced offset even without the watermark
+    /// file.
     fn write_sync_mark(&mut self) -> Result<(), Error> {
         if self.ends_with_sync_mark
             || self.active.end + RECORD_HEADER_BYTES as u64 > self.shared.config.segment_bytes
@@ -484,11 +495,11 @@ impl Writer {
             (inner.segments.keys().next().copied().unwrap_or(active.sequence), summaries)
         };
         let next = roll_segment(&*self.disk, &self.shared.config, active, first, &summaries)?;
-        // Release the unused preallocated space.
+        // Truncate the finished segment to release the preallocated space that it did not use.
         active.file.set_len(active.end).map_err(|source| io_error("truncate", &path, source))?;
         let segment = Segment { file: next.file.clone(), bytes: next.end };
-        // Reopen the sealed segment through the file cache, so that its descriptor can be closed
-        // when idle.
+        // Reopen the finished segment through the cache of open files, which can close its file
+        // descriptor when the file is not in use.
         let file = self.disk.open(&path).map_err(|source| io_error("open", &path, source))?;
         let sealed = Segment { file, bytes: active.end };
         let mut inner = self.shared.inner.lock();

@@ -94,7 +94,8 @@ impl SegmentUsage {
 /// The part of a group's log that has been written to disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WrittenGroup {
-    /// Number of the group's last record.
+    /// The record number of the Raft group's last log record. Each group numbers its records
+    /// consecutively, so a gap reveals a lost record.
     pub(super) record_number: u64,
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogPosition>,
@@ -140,8 +141,8 @@ impl WrittenGroup {
         self.locations.iter().skip(skip).map(|location| u64::from(location.payload_len)).sum()
     }
 
-    /// Returns the index of the newest entry that is not within the last `bytes` bytes, or 0 if all
-    /// entries fit.
+    /// Returns the index up to which the log must be purged to keep at most `bytes` bytes of its
+    /// newest entries. Returns 0 if all entries fit in `bytes`.
     pub(super) fn index_before_tail(&self, bytes: u64) -> u64 {
         let mut remaining = bytes;
         let exceeds_budget = |location: &EntryLocation| {

@@ -45,11 +45,12 @@ pub(super) trait SnapshotBackend: Send + Sync {
     /// Creates a temporary file. `temp_id` distinguishes files that are written concurrently.
     fn create(&self, temp_id: u64) -> Result<Box<dyn PendingFile>, Error>;
 
-    /// Deletes a published file. A failure is only logged, because the next startup retries the
-    /// deletion.
+    /// Deletes a completed snapshot file. A failure is only logged, because the next startup
+    /// retries the deletion.
     fn remove(&self, name: &str);
 
-    /// Quarantines a corrupt file so that [`SnapshotBackend::list`] no longer returns it.
+    /// Moves a corrupt snapshot file out of use, so that [`SnapshotBackend::list`] no longer
+    /// returns it.
     fn quarantine(&self, name: &str);
 
     /// Returns the path of the file `name`, for use in error messages.

@@ -36,12 +36,13 @@ pub(super) struct BlockWriter {
     encryption: Option<EncryptionHeader>,
 }
 
-/// A fully written snapshot file that has not been published yet.
+/// A snapshot file that is completely written but still has its temporary name.
 pub(super) struct FinishedFile {
     pub(super) file: Box<dyn PendingFile>,
     /// Total size of the unencrypted blocks in bytes.
     pub(super) bytes: u64,
-    /// Prevents the file's key from being destroyed until the file is registered as current.
+    /// Prevents the file's encryption key from being destroyed until the file becomes the group's
+    /// current snapshot.
     pub(super) encryptor: Encryptor,
 }
 
@@ -72,14 +73,15 @@ impl BlockWriter {
         Ok(())
     }
 
-    /// Allows the file's key to be destroyed until [`BlockWriter::resume`], since the file may
-    /// never be finished.
+    /// Stops protecting the snapshot file's encryption key from destruction, until
+    /// [`BlockWriter::resume`] is called. A file that is never finished must not keep an old key
+    /// alive.
     pub(super) fn pause(&mut self) {
         self.encryptor.pause();
     }
 
-    /// Resumes writing. Returns `false` if the file's key is being retired, so the file must be
-    /// discarded.
+    /// Protects the snapshot file's encryption key from destruction again, after `pause`. Returns
+    /// `false` if the key has been rotated in the meantime. The file must then be discarded.
     pub(super) fn resume(&mut self, keys: &Keyring) -> bool {
         keys.resume(&mut self.encryptor)
     }
@@ -135,7 +137,7 @@ pub(super) struct BlockReader {
     source: Arc<dyn ReadAt>,
     path: PathBuf,
     encryption: Option<EncryptionHeader>,
-    /// A key view with only the key that encrypts this file.
+    /// The storage key that decrypts this snapshot file. The set contains no other keys.
     keys: KeyView,
 }
 
@@ -229,7 +231,8 @@ impl BlockReader {
         Ok(Bytes::from(out))
     }
 
-    /// Reads, verifies and decrypts a block, including its checksum.
+    /// Reads, verifies and decrypts one block of the snapshot file. The result includes the block's
+    /// checksum. Returns `None` past the end of the file.
     fn read_block(&self, block_index: u64) -> Result<Option<Bytes>, Error> {
         let start = self.block_offset(block_index);
         let overhead = self.encryption.map_or(0, |_| ENCRYPTION_OVERHEAD_BYTES);
@@ -239,7 +242,7 @@ impl BlockReader {
             return Ok(None);
         }
         if len <= CRC_BYTES + overhead {
-            return Err(self.corruption_error(start, "block has no payload"));
+            return Err(self.corruption_error(start, "snapshot block has no payload"));
         }
         let mut block = vec![0; len];
         match self.source.read_exact_at(&mut block, start) {

@@ -8,7 +8,8 @@ use crate::encryption::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES, Encryptor,
 
 /// Size of an encrypted snapshot's header in bytes.
 pub(super) const HEADER_BYTES: usize = 32;
-/// Size of a full encrypted block: payload, encryption overhead and checksum.
+/// Size in bytes of a full block in an encrypted snapshot file, including the payload, the
+/// encryption overhead and the checksum.
 pub(super) const ENCRYPTED_BLOCK_BYTES: usize =
     PAYLOAD_BYTES + ENCRYPTION_OVERHEAD_BYTES + CRC_BYTES;
 
@@ -19,17 +20,18 @@ const VERSION: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EncryptionHeader {
     pub(super) key_id: u32,
-    /// Unique among the files that use this key, so that a block from another file fails its
-    /// checksum and decryption.
+    /// Id of this snapshot file, unique among the files that use the same key. A block that was
+    /// copied from another file therefore fails its checksum and cannot be decrypted.
     file_id: u64,
 }
 
 /// Reason why an encryption header could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    /// The header's checksum does not match.
+    /// The checksum of the snapshot's encryption header is wrong.
     Corrupt,
-    /// The header is intact, but this build does not support its version.
+    /// The snapshot's encryption header is intact, but this build does not support its format
+    /// version.
     UnknownVersion(u32),
 }
 
@@ -126,7 +128,8 @@ impl EncryptionHeader {
             .len();
         let end = CIPHERTEXT_OFFSET + payload_len;
         let crc = block_crc(block_index, &block[CIPHERTEXT_OFFSET..end]);
-        // Overwrite the authentication tag with the checksum.
+        // An unencrypted block ends with its checksum. Write the checksum over the authentication
+        // tag, which is not needed after decryption.
         block[end..end + CRC_BYTES].copy_from_slice(&crc.to_be_bytes());
         Some(Bytes::from(block).slice(CIPHERTEXT_OFFSET..end + CRC_BYTES))
     }

@@ -88,7 +88,8 @@ fn encrypted_snapshot_hides_plaintext_and_streams_decrypted_bytes() {
     assert!(!contains(&std::fs::read(dir.path().join(FILE_NAME)).unwrap(), b"secret"));
 }
 
-/// Also covers a block taken from another snapshot with the same group and key.
+/// Checks that an encrypted snapshot is rejected if it is corrupt or truncated. One case replaces a
+/// block with a block from another snapshot of the same group and key.
 #[test]
 fn corrupt_truncated_or_swapped_block_is_rejected() {
     let key_disk = MemoryKeyDisk::new();
@@ -123,7 +124,8 @@ fn corrupt_truncated_or_swapped_block_is_rejected() {
         let result = reopened.install(&state(), &found);
         assert!(matches!(result, Err(Error::Corruption { .. })), "{case}: {result:?} {info:?}");
     }
-    // The scrub reports the swapped block at its exact offset.
+    // Check that a scrub reports the exact file offset of the block that came from another
+    // snapshot.
     disk.overwrite(FILE_NAME, swapped.into());
     let reopened = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     let found = reopened.current(GROUP).unwrap();

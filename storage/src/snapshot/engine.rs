@@ -26,11 +26,13 @@ use crate::{
     state::{Digest, RowSource as _},
 };
 
-/// An old snapshot is closed after this many replacements without a read. An active peer reads at
-/// least one chunk in the time it takes to write a snapshot.
+/// A replaced snapshot stays open for a peer that is still reading it. It is closed once this many
+/// further snapshots are stored without a read. An active peer reads at least one chunk in the time
+/// it takes to write a snapshot.
 const MAX_IDLE_REPLACEMENTS: u32 = 4;
 
-/// Rows fetched per scan while writing a snapshot. With 64 KiB values, this is at most 16 MiB.
+/// Number of rows fetched from the state store at a time while writing a snapshot. With 64 KiB
+/// values, this is at most 16 MiB.
 const SCAN_BATCH_ROWS: usize = 256;
 
 pub(super) struct SnapshotEngine {
@@ -43,31 +45,33 @@ pub(super) struct SnapshotEngine {
 /// The open snapshot files of one group.
 struct GroupSnapshots {
     current: Arc<Snapshot>,
-    /// A replaced snapshot that is deleted from disk but kept open because it is still being read.
+    /// An older snapshot that a newer one has replaced. Its file is deleted, but stays open because
+    /// it is still being read.
     previous: Option<Arc<Snapshot>>,
 }
 
 struct Snapshot {
     info: SnapshotInfo,
     reader: BlockReader,
-    /// Whether a peer is partway through reading the snapshot, or it was received but not yet
-    /// installed.
+    /// Whether this snapshot must stay readable even if a newer one replaces it. This is the case
+    /// while a peer is reading it, and between receiving it from a peer and installing it.
     is_pinned: AtomicBool,
     /// Number of times the group's snapshot was replaced since this one was last read.
     idle_replacements: AtomicU32,
 }
 
-/// Whether a published snapshot must stay readable when it is replaced.
+/// Selects whether a new snapshot must stay readable even if a newer snapshot replaces it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pinning {
     Unpinned,
-    /// The snapshot was received from a peer and must stay readable until it is installed.
+    /// The snapshot was received from a peer. It must stay readable until it is installed, even if
+    /// a newer snapshot replaces it.
     UntilInstalled,
 }
 
 impl SnapshotEngine {
-    /// Loads each group's newest snapshot and deletes older ones. Quarantines files whose first or
-    /// last block is corrupt.
+    /// Opens each Raft group's newest snapshot and deletes its older ones. A snapshot file whose
+    /// first or last block is corrupt is quarantined instead of being used.
     pub(super) fn open(
         backend: Box<dyn SnapshotBackend>,
         keys: Keyring,
@@ -143,13 +147,13 @@ impl SnapshotEngine {
             }
             last_key = rows.into_iter().next_back().map(|(key, _)| key);
         }
-        // Verify the rows first, because the log is purged based on this snapshot and peers receive
-        // it.
+        // Check the written rows against the group's digest before using the snapshot. Wrong rows
+        // would be permanent, because the log is purged up to this snapshot and peers receive it.
         pinned.verify_digest(digest)?;
         let finished = writer.finish()?.finish()?;
         metrics::snapshot_written(finished.bytes);
-        // Publish while the rows are still pinned, so that this snapshot cannot replace a newer one
-        // installed concurrently.
+        // Make this the current snapshot while `pinned` still locks the group's rows. Otherwise a
+        // newer snapshot could be installed first, and this one would replace it.
         let info = self.publish(finished, group, applied, Pinning::Unpinned)?;
         Ok(info)
     }
@@ -239,7 +243,8 @@ impl SnapshotEngine {
         found.cloned().ok_or(Error::SnapshotSuperseded)
     }
 
-    /// Sets whether the snapshot is still in use. Unpinning a replaced snapshot closes it.
+    /// Sets whether a snapshot is still being read or is waiting to be installed. If it is no
+    /// longer in use and a newer snapshot has replaced it, its file is closed.
     fn set_pinned(&self, snapshot: &Arc<Snapshot>, is_pinned: bool) {
         snapshot.is_pinned.store(is_pinned, Ordering::Release);
         if is_pinned {
@@ -258,7 +263,8 @@ impl SnapshotEngine {
         applied: Bytes,
         pinning: Pinning,
     ) -> Result<SnapshotInfo, Error> {
-        // Sync before taking the lock, because syncing is slow.
+        // Sync the snapshot file before locking the list of all groups' snapshots, because syncing
+        // is slow.
         finished.file.sync()?;
         let mut groups = self.groups.lock();
         let id = groups.get(&group).map_or(1, |files| files.current.info.id + 1);
@@ -278,15 +284,15 @@ impl SnapshotEngine {
                 previous.idle_replacements.fetch_add(1, Ordering::Relaxed) < MAX_IDLE_REPLACEMENTS
             });
             let is_current_pinned = old.current.is_pinned.load(Ordering::Acquire);
-            // Only one replaced snapshot is kept. If two are being read, the reader of the older
-            // one must restart.
+            // Keep at most one replaced snapshot open. If peers are reading two replaced snapshots,
+            // the transfer of the older one must start again.
             let previous = is_current_pinned.then_some(old.current).or(still_in_use);
             groups.insert(group, GroupSnapshots { current, previous });
         } else {
             groups.insert(group, GroupSnapshots { current, previous: None });
         }
-        // The snapshot is now registered, so key retirement will find it and the encryptor can be
-        // released.
+        // Release the snapshot's encryption key. The snapshot is now in `groups`, so it will be
+        // re-encrypted before that key is destroyed.
         drop(finished.encryptor);
         Ok(info)
     }
@@ -305,7 +311,8 @@ impl SnapshotEngine {
         let mut groups = self.groups.lock();
         let files = groups.get_mut(&snapshot.info.group);
         let Some(files) = files.filter(|files| Arc::ptr_eq(&files.current, snapshot)) else {
-            // The snapshot was replaced or removed during re-encryption.
+            // Discard the re-encrypted copy, because the original snapshot was replaced or removed
+            // in the meantime.
             return Ok(());
         };
         let name = file_name(&snapshot.info);
@@ -338,8 +345,8 @@ impl SnapshotEngine {
 }
 
 impl EncryptedStore for SnapshotEngine {
-    /// Re-encrypts one snapshot file per call. This is needed for idle groups, since groups with
-    /// changes get new snapshots anyway.
+    /// Re-encrypts one snapshot file whose key is older than `min_key_id`. This matters for idle
+    /// Raft groups, because active groups regularly write new snapshots with the current key.
     fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error> {
         let outdated = {
             let groups = self.groups.lock();
@@ -358,7 +365,8 @@ impl EncryptedStore for SnapshotEngine {
     }
 }
 
-/// Opens a snapshot's rows and checks that it has the expected group and applied position.
+/// Opens a reader for a snapshot's rows. Checks that the snapshot belongs to `group` and was taken
+/// at the Raft log position `applied`.
 pub(super) fn open_checked(
     reader: &BlockReader,
     group: GroupId,
@@ -369,13 +377,16 @@ pub(super) fn open_checked(
         return Err(reader.corruption_error(0, "snapshot belongs to a different group"));
     }
     if rows.applied() != applied {
-        return Err(reader.corruption_error(0, "snapshot has an unexpected applied position"));
+        return Err(reader.corruption_error(
+            0,
+            "snapshot was taken at a different Raft log position than expected",
+        ));
     }
     Ok(rows)
 }
 
-/// Verifies the first and last blocks, which detects truncation except at a block boundary. Other
-/// blocks are verified when they are read.
+/// Verifies the first and last blocks of a snapshot file. This detects a truncated file, unless the
+/// file ends exactly at a block boundary. The other blocks are verified when they are read.
 pub(super) fn check_first_and_last_block(
     reader: &BlockReader,
     group: GroupId,

@@ -29,7 +29,8 @@ use crate::{
 /// A snapshot store that keeps its files in one directory.
 pub struct FileSnapshots {
     engine: Arc<SnapshotEngine>,
-    /// The first I/O error that occurred while writing a snapshot.
+    /// The first I/O error that occurred while writing a snapshot. Once it is set, the store
+    /// reports that it has failed.
     first_error: Mutex<Option<Error>>,
 }
 
@@ -76,8 +77,8 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
-        // Run at low priority, because decrypting and re-encrypting all rows takes seconds of CPU
-        // time and would delay clients.
+        // Write the snapshot on a low-priority thread. Decrypting and re-encrypting all rows takes
+        // seconds of CPU time, which would otherwise delay client requests.
         let result = run_low_priority("snapshot", || self.engine.write(state, frozen));
         result.inspect_err(|error| self.record_io_error(error))
     }
@@ -238,7 +239,8 @@ impl ReadAt for OpenFile {
     }
 
     fn evict_cache(&self, offset: u64, bytes: u64) {
-        // This is only a hint. If it fails, the later read comes from the page cache.
+        // Ignore errors, because evicting data from the page cache is only a hint to the kernel. If
+        // the eviction fails, the later read uses the cached data instead of the disk.
         let _ = fadvise(&self.file, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }
 }

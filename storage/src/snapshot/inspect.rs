@@ -27,7 +27,8 @@ pub struct SnapshotReport {
     pub id: u64,
     /// Size of the file in bytes.
     pub bytes: u64,
-    /// The snapshot's applied position, or the error found while verifying it.
+    /// The position of the last Raft log entry that the snapshot includes, or the error found while
+    /// verifying the snapshot.
     pub result: Result<Bytes, Error>,
 }
 

@@ -29,7 +29,7 @@ pub struct MemorySnapshotDisk {
 }
 
 impl MemorySnapshotDisk {
-    /// Creates an empty disk.
+    /// Creates a simulated disk without any snapshot files.
     pub fn new() -> Self {
         Self::default()
     }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Error, GroupId};
 
-/// State of a snapshot that is being received.
+/// Receives a snapshot from a peer, verifies each block and writes it to a temporary file.
 pub(super) struct BlockReceiver {
     engine: Arc<SnapshotEngine>,
     group: GroupId,
@@ -45,7 +45,8 @@ impl BlockReceiver {
         }
         let engine = Arc::clone(engine);
         let mut writer = engine.create_writer()?;
-        // A peer may abandon the transfer, which must not block key retirement.
+        // Allow the file's encryption key to be destroyed during the transfer. The peer may never
+        // finish, and that must not keep an old key alive.
         writer.pause();
         let block = Vec::with_capacity(BLOCK_BYTES);
         let (offset, block_index, is_corrupt) = (0, 0, false);

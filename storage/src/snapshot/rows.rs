@@ -15,8 +15,9 @@ const MAGIC: [u8; 8] = *b"HELIOSNP";
 /// The snapshot format version that this build writes and reads.
 const VERSION: u32 = 1;
 
-/// Maximum size of an applied position, which holds a log id and a membership with addresses. It
-/// fits in the first block along with the header.
+/// Maximum size in bytes of a snapshot's applied position. The position holds the id of the last
+/// applied Raft log entry and the group's members with their addresses. With this limit, it fits in
+/// the snapshot's first block together with the header.
 pub(super) const MAX_APPLIED_BYTES: usize = 32 * 1024;
 
 const TAG_ROW: u8 = 1;
@@ -99,7 +100,9 @@ impl RowReader {
         reader.group = GroupId(reader.read_u32()?);
         let applied_bytes = reader.read_u32()? as usize;
         if applied_bytes > MAX_APPLIED_BYTES {
-            return Err(reader.corruption_error("applied position too long"));
+            return Err(reader.corruption_error(
+                "the applied Raft log position in the snapshot header is too long",
+            ));
         }
         reader.applied = reader.read_bytes(applied_bytes)?;
         Ok(reader)
@@ -137,10 +140,14 @@ impl RowReader {
 
     fn read_trailer(&mut self) -> Result<(), Error> {
         if u64::from_be_bytes(self.read_array()?) != self.row_count {
-            return Err(self.corruption_error("row count does not match the trailer"));
+            return Err(self.corruption_error(
+                "the number of rows does not match the count at the end of the snapshot",
+            ));
         }
         if !self.block.is_empty() || self.blocks.read_payload(self.next_block)?.is_some() {
-            return Err(self.corruption_error("unexpected data after the trailer"));
+            return Err(
+                self.corruption_error("unexpected data after the end marker of the snapshot")
+            );
         }
         self.is_finished = true;
         Ok(())

@@ -16,7 +16,7 @@ pub struct SnapshotInfo {
     /// Node-local snapshot id, which increases with each snapshot. Peers assign their own ids to
     /// their copies.
     pub id: u64,
-    /// The applied position that the rows belong to.
+    /// Position of the last Raft log entry that the snapshot includes, as opaque bytes.
     pub applied: Bytes,
     /// Size of the snapshot in bytes, as sent to peers.
     pub bytes: u64,
@@ -27,10 +27,11 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Returns the group's newest complete snapshot.
     fn current(&self, group: GroupId) -> Option<SnapshotInfo>;
 
-    /// Commits `frozen`, then writes a snapshot of the group's rows at exactly that position.
+    /// Writes the pending row changes in `frozen` to the state store, then writes a snapshot of the
+    /// group's rows at exactly that log position.
     ///
-    /// Once durable, the new snapshot replaces the previous one. The group's memtable cannot be
-    /// frozen during this call. On failure, the current snapshot is unchanged.
+    /// Once durable, the new snapshot replaces the previous one. No other checkpoint of the group
+    /// can start during this call. On failure, the current snapshot is unchanged.
     fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error>;
 
     /// Reads and verifies up to `len` bytes at `offset`, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`].
@@ -57,9 +58,9 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
     /// Verifies the snapshot, then atomically replaces the group's rows with its contents.
     ///
-    /// Rows are loaded in batches under a new generation, which one final write activates. A crash
-    /// leaves either the old or the new rows. The memtables are discarded, and the caller must not
-    /// write rows concurrently.
+    /// The new rows are loaded in batches under a new key prefix, and one final write switches the
+    /// group to that prefix. A crash therefore leaves either the old or the new rows. Row changes
+    /// that are only in memory are discarded. The caller must not write rows during this call.
     fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error>;
 
     /// Verifies every byte of a snapshot.

@@ -13,7 +13,8 @@ const HASH_KEY: &[u8; 32] = b"heliograph storage rows digest 1";
 /// 2 KiB of state to initialize.
 const MAX_ONE_SHOT_HASH_BYTES: usize = 512;
 
-/// The row count and hash sum of a set of rows.
+/// A checksum of a set of rows that does not depend on their order. It consists of the number of
+/// rows and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
     row_count: u64,
@@ -36,7 +37,8 @@ impl Digest {
         self.sum = self.sum.wrapping_sub(hash(key, value));
     }
 
-    /// Updates the digest for a change of `key` from `old` to `new`.
+    /// Updates the digest after the value of the row `key` changed from `old` to `new`. `None`
+    /// means that the row does not exist.
     pub(crate) fn update(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
         if let Some(old) = old {
             self.remove(key, old);

@@ -32,18 +32,22 @@ use super::{
 };
 use crate::{Error, GroupId, ScrubStep, metrics};
 
-/// Rows of replaced generations deleted per checkpoint. The cost is negligible, yet 1 million rows
-/// are gone after about 2,000 checkpoints.
+/// Number of obsolete rows that each checkpoint deletes. Rows become obsolete when a snapshot
+/// install replaces them. This batch size costs almost nothing, and still removes 1 million rows in
+/// about 2,000 checkpoints.
 const SWEEP_BATCH_ROWS: usize = 512;
 
-/// Batch size for loading a snapshot's rows. It amortizes the sync per batch, and fits in memory
-/// even if all groups install at once.
+/// Bytes of rows written per batch while installing a snapshot. Each batch needs a sync, so batches
+/// should be large. This size still fits in memory if all groups install a snapshot at the same
+/// time.
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// Rows fetched at a time to update the digest. With 64 KiB values, this is at most 16 MiB.
+/// Number of old row values that a checkpoint reads at a time to update the checksum of the group's
+/// rows. With 64 KiB values, this is at most 16 MiB.
 const DIGEST_BATCH_ROWS: usize = 256;
 
-/// Rows deleted per batch when clearing a generation, for example before a snapshot install.
+/// Number of rows deleted per batch when clearing a whole key range, for example before a snapshot
+/// is installed into that range.
 const CLEAR_BATCH_ROWS: usize = 4096;
 
 /// The rows of one Raft group. Clones share the same rows.
@@ -56,20 +60,22 @@ pub(super) struct Inner {
     pub(super) group: GroupId,
     pub(super) store: Arc<dyn StateStore>,
     pub(super) memtables: RwLock<MemtableSet>,
-    /// Locked for the duration of each commit, snapshot and install, which serializes them.
+    /// Metadata about the group's rows on disk. This lock is held while a checkpoint is committed
+    /// or a snapshot is written or installed, so only one of these runs at a time.
     pub(super) committed: Mutex<CommittedState>,
     /// The last reported number of durable log records for this group.
     log_records: AtomicU64,
 }
 
-/// Metadata about the group's rows in the store.
+/// Metadata about the rows of a Raft group that have been written to the state store.
 #[derive(Debug, Default)]
 pub(super) struct CommittedState {
-    /// Key ranges of replaced generations that have not been deleted yet.
+    /// Key ranges that may still hold obsolete rows of this group, for example from before a
+    /// snapshot install. These rows are deleted gradually.
     stale_ranges: Vec<StoreKeyRange>,
     /// Digest of the current generation's rows.
     pub(super) digest: Digest,
-    /// The scrub in progress, if any.
+    /// Progress of the background verification of this group's rows, if one is running.
     pub(super) scrub: Option<RowScrub>,
 }
 
@@ -110,19 +116,20 @@ impl GroupState {
         self.inner.group
     }
 
-    /// Returns the latest applied position, including changes that are only in the memtables.
+    /// Returns the position of the last Raft log entry applied to the rows, even if its changes are
+    /// only in memory so far.
     pub fn applied(&self) -> Option<Bytes> {
         self.inner.memtables.read().applied.clone()
     }
 
-    /// Returns the applied position of the last checkpoint, from which log replay starts after a
-    /// crash.
+    /// Returns the position of the last Raft log entry whose changes a checkpoint has written to
+    /// disk. After a crash, log replay continues from this position.
     pub fn durable_applied(&self) -> Option<Bytes> {
         self.inner.memtables.read().durable_applied.clone()
     }
 
-    /// Returns the applied position of the last checkpoint and a digest of the rows at that
-    /// position. Blocks while a checkpoint or snapshot is written.
+    /// Returns the Raft log position of the last checkpoint, and a checksum of all rows at that
+    /// position. Blocks while a checkpoint or snapshot is being written.
     pub fn durable_digest(&self) -> Option<(Bytes, u128)> {
         let committed = self.inner.committed.lock();
         Some((self.durable_applied()?, committed.digest.sum()))
@@ -148,8 +155,9 @@ impl GroupState {
         self.commit_locked(&frozen, &mut committed)
     }
 
-    /// Sets the group's durable log record count, from `LogStore::durable_record_count`. The next
-    /// commit saves it, so that a later startup can detect lost log records.
+    /// Sets the number of this group's Raft log records that are synced to disk, as returned by
+    /// `LogStore::durable_record_count`. The next checkpoint saves this number, so that a later
+    /// startup can detect lost log records.
     pub fn set_log_records(&self, records: u64) {
         self.inner.log_records.store(records, Ordering::Relaxed);
     }
@@ -162,8 +170,8 @@ impl GroupState {
         memtables.active.bytes() + frozen
     }
 
-    /// Deletes one batch of rows from replaced generations. Returns `true` if none remain.
-    /// Checkpoints also do this incrementally.
+    /// Deletes one batch of obsolete rows, such as rows that a snapshot install has replaced.
+    /// Returns `true` if no obsolete rows remain. Each checkpoint also deletes one such batch.
     pub fn sweep(&self) -> Result<bool, Error> {
         let mut committed = self.inner.committed.lock();
         let mut batch = Vec::new();
@@ -267,10 +275,11 @@ impl GroupState {
         Ok(())
     }
 
-    /// Returns the group's digest and scrub state after applying `batch`.
+    /// Computes the checksum of the group's rows after `batch` is applied. Also returns the updated
+    /// state of the scrub, if one is running.
     ///
-    /// Reads the old value of every row, even those inserted with `put_new`, so that the digest
-    /// does not depend on the caller being right.
+    /// Reads the old value of every changed row, even of rows inserted with `put_new`. The checksum
+    /// is therefore correct even if the caller wrongly declared a row as new.
     fn compute_digests(
         &self,
         batch: &[(Bytes, Option<Bytes>)],
@@ -291,8 +300,8 @@ impl GroupState {
         Ok((digest, scrub))
     }
 
-    /// Adds deletions of some rows from a replaced generation to `batch`. Returns `true` if that
-    /// empties the last stale range.
+    /// Adds deletions of obsolete rows to `batch`, taking the rows from the last range in
+    /// `stale_ranges`. Returns `true` if these deletions leave that range empty.
     fn add_sweep_deletes(
         &self,
         batch: &mut Vec<(Bytes, Option<Bytes>)>,
@@ -307,8 +316,9 @@ impl GroupState {
         Ok(is_last)
     }
 
-    /// Commits `frozen` and pins the group's stored rows. Until the result is dropped, commits and
-    /// installs wait, and memtables cannot be frozen.
+    /// Writes the pending row changes in `frozen` to the store, and returns a view of the group's
+    /// stored rows. The rows cannot change until the view is dropped: commits and snapshot installs
+    /// wait, and no new checkpoint can start.
     pub(crate) fn commit_and_pin(
         &self,
         frozen: PendingCheckpoint,
@@ -323,8 +333,8 @@ impl GroupState {
         Ok(PinnedRows { inner: &self.inner, generation, applied, committed })
     }
 
-    /// Atomically replaces all rows with those from `source`, by loading them under a new
-    /// generation. A crash leaves either the old or the new rows.
+    /// Atomically replaces all of the group's rows with the rows from `source`. The new rows are
+    /// loaded under a new key prefix, so a crash leaves either the old or the new rows.
     pub(crate) fn replace_rows(
         &self,
         source: &mut dyn RowSource,
@@ -363,7 +373,8 @@ impl GroupState {
         self.switch_generation(row, batch, committed)
     }
 
-    /// Activates the generation in `row`, in the same commit as the final `batch` of its rows.
+    /// Switches the group to the new set of rows that the metadata `row` describes. The switch is
+    /// committed atomically with `batch`, which holds the last of the new rows.
     fn switch_generation(
         &self,
         row: GroupMetaRow,
@@ -394,7 +405,8 @@ impl GroupState {
     }
 }
 
-/// Converts a memtable into a store batch. All keys share one allocation.
+/// Converts the row changes in a memtable into a write batch for the state store. All keys of the
+/// batch share one memory allocation.
 fn build_batch(generation: Generation, memtable: &Memtable) -> Vec<(Bytes, Option<Bytes>)> {
     let key_bytes = memtable.changes().keys().map(|key| PREFIX_BYTES + key.len()).sum();
     let mut keys = BytesMut::with_capacity(key_bytes);
@@ -412,7 +424,8 @@ pub(crate) trait RowSource {
     fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error>;
 }
 
-/// A view of a group's stored rows, which cannot change until the view is dropped.
+/// A view of a Raft group's rows in the state store, used to write a snapshot. The stored rows
+/// cannot change until the view is dropped.
 pub(crate) struct PinnedRows<'a> {
     inner: &'a Inner,
     generation: Generation,
@@ -421,12 +434,13 @@ pub(crate) struct PinnedRows<'a> {
 }
 
 impl PinnedRows<'_> {
-    /// Returns the applied position of the pinned rows.
+    /// Returns the position of the last Raft log entry applied to the rows in this view.
     pub(crate) fn applied(&self) -> Option<&Bytes> {
         self.applied.as_ref()
     }
 
-    /// Checks `digest` against the committed digest, and marks the store as failed on a mismatch.
+    /// Compares `digest` with the checksum of the group's rows that the last checkpoint saved. If
+    /// they differ, marks the store as failed and returns an error.
     pub(crate) fn verify_digest(&self, digest: Digest) -> Result<(), Error> {
         if digest == self.committed.digest {
             return Ok(());

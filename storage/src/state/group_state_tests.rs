@@ -170,8 +170,8 @@ fn negative_cache_serves_misses_until_next_checkpoint() {
     checkpoint(&state);
     assert_eq!(state.read().get(b"c").unwrap(), Some(bytes("new")));
     assert_eq!(state.read().get(b"p").unwrap(), None);
-    // After the crash every store read fails, so successful reads must come from the negative
-    // cache.
+    // Crash the store so that every read from it fails. A read that still succeeds must have used
+    // the cache of key ranges known to be empty.
     store.crash();
     assert_eq!(state.read().get(b"n").unwrap(), None);
     assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);

@@ -37,7 +37,7 @@ impl<'a> GroupReadGuard<'a> {
         Self { store, memtables }
     }
 
-    /// Returns the applied position of these rows.
+    /// Returns the position of the last Raft log entry applied to these rows.
     pub fn applied(&self) -> Option<&Bytes> {
         self.memtables.applied.as_ref()
     }
@@ -67,13 +67,14 @@ impl<'a> GroupWriteGuard<'a> {
         Self { store, memtables }
     }
 
-    /// Sets the applied position that the rows now correspond to.
+    /// Records the position of the last Raft log entry that has been applied to the rows.
     pub fn set_applied(&mut self, applied: Bytes) {
         self.memtables.applied = Some(applied);
     }
 
-    /// Freezes the active memtable for a checkpoint. Returns `None` if another checkpoint is
-    /// pending, or a snapshot is being written or installed.
+    /// Starts a checkpoint by making the current in-memory row changes read-only. Later writes go
+    /// to a new memtable. Returns `None` if another checkpoint is pending, or if a snapshot is
+    /// being written or installed.
     pub fn freeze(&mut self) -> Option<PendingCheckpoint> {
         self.memtables.freeze()
     }
@@ -101,13 +102,16 @@ impl RowsRead for GroupWriteGuard<'_> {
 }
 
 impl RowsWrite for GroupWriteGuard<'_> {
+    /// Sets the row `key` to `value`.
+    ///
     /// # Panics
-    /// Panics if the key or value exceeds its size limit, because no replica could checkpoint the
-    /// row.
+    /// Panics if the key or value exceeds its size limit, because no replica could write such a row
+    /// to disk.
     fn put(&mut self, key: &[u8], value: Bytes) {
         assert_size_limits(key, &value);
         let memtables = &mut *self.memtables;
-        // The frozen memtable matters here only if it has a tombstone for the key.
+        // `put` only needs to know whether the frozen (older, read-only) memtable deletes this key.
+        // Skip the lookup if that memtable has no deletions.
         let frozen_with_deletes =
             memtables.frozen.as_ref().filter(|frozen| frozen.memtable.may_have_tombstones());
         memtables.active.put(
@@ -117,6 +121,8 @@ impl RowsWrite for GroupWriteGuard<'_> {
         );
     }
 
+    /// Inserts a row that the caller guarantees does not exist yet.
+    ///
     /// # Panics
     /// Panics if the key or value exceeds its size limit. Debug builds also panic if the row
     /// exists.

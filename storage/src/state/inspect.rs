@@ -15,16 +15,17 @@ use crate::{Error, GroupId, Keyring, LogExpectations};
 pub struct StateInspection {
     /// One report per group.
     pub groups: Vec<GroupStateReport>,
-    /// The records that the log must contain, according to the checkpoints.
+    /// The minimum number of Raft log records that each group must have, according to its last
+    /// checkpoint.
     pub expectations: LogExpectations,
 }
 
-/// Result of verifying one group's rows.
+/// Result of verifying the rows of one Raft group in the state database.
 #[derive(Debug)]
 pub struct GroupStateReport {
     /// The inspected Raft group.
     pub group: GroupId,
-    /// Applied position of the group's last checkpoint.
+    /// Position of the last Raft log entry that the group's last checkpoint includes.
     pub applied: Option<Bytes>,
     /// Total size of the group's rows in bytes, or the error found while verifying them.
     pub result: Result<u64, Error>,

@@ -1,8 +1,12 @@
-//! The checkpoint journal, a write-ahead log that makes sled store batches atomic.
+//! The checkpoint journal: a write-ahead log that makes each batch of writes to the sled database
+//! atomic.
 //!
-//! Each batch is synced here before any of it is written to sled, and is reapplied when the store
-//! opens. Only the last batch is kept, because sled is synced before the next batch starts. sled's
-//! own batches are not used: they block all other access and keep every touched page in memory.
+//! Each batch is synced to the journal before any of it is written to sled. If a crash interrupts
+//! the batch, it is applied again when the store opens. The journal keeps only the last batch,
+//! because sled is synced before the next batch starts.
+//!
+//! sled's own atomic batches are not used, because they block all other access and keep every
+//! changed page in memory.
 //!
 //! File layout, with big-endian integers:
 //!
@@ -12,8 +16,8 @@
 //!   key, value.
 //! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer batch.
 //!
-//! Values are already encrypted and checksummed as sled stores them, so the journal needs no key.
-//! Earlier versions had no digest, and their databases are rebuilt.
+//! The journal needs no encryption key, because its values are already encrypted and checksummed.
+//! Earlier versions of the format had no digest. A database with such a journal is rebuilt.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -40,8 +44,8 @@ const CRC_BYTES: usize = 4;
 /// Size of each journal write, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// The journal file is not shrunk below this size, so that syncs need not update its length. Normal
-/// checkpoints are smaller.
+/// The journal file is never truncated below this size. A normal checkpoint fits in this space, so
+/// its sync does not have to update the file's length.
 const RETAINED_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A key and its new value, or `None` to delete the row.
@@ -51,9 +55,10 @@ pub(super) type Change = (Bytes, Option<Bytes>);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
-    /// Digest of all group metadata rows after this batch.
+    /// Checksum of the metadata rows of all Raft groups, after this batch is applied.
     pub(super) groups_digest: Digest,
-    /// The batch's changes, with values encoded as sled stores them.
+    /// The keys and values that this batch changes. The values are already encrypted and
+    /// checksummed, exactly as they are stored in sled.
     pub(super) changes: Vec<Change>,
 }
 
@@ -165,7 +170,8 @@ fn read_file(path: &Path) -> io::Result<Bytes> {
     Ok(Bytes::from(content))
 }
 
-/// Decodes the journal entry. Returns `None` if it is incomplete or fails its checksum.
+/// Decodes the batch stored in the checkpoint journal file. Returns `None` if the batch is
+/// incomplete or its checksum is wrong.
 fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error> {
     let Some(crc_offset) = crc_offset(&content) else {
         return Ok(None);

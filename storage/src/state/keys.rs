@@ -1,11 +1,14 @@
-//! Key layout of the state store: a 4-byte big-endian generation, followed by the group's own key.
+//! Key layout of the state store. Each key is a 4-byte big-endian prefix, called the *generation*,
+//! followed by the key that the Raft group uses.
 //!
-//! A generation identifies one version of a group's full set of rows. Its upper 20 bits are the
-//! group id. Its lower 12 bits count from 1 to 4,095 and then wrap. A group's generations are
-//! therefore adjacent and never collide with another group's. A snapshot is installed under the
-//! next generation.
+//! A generation identifies one version of a group's full set of rows. Installing a snapshot writes
+//! the new rows under the next generation.
 //!
-//! Generation 0 holds the system rows:
+//! The upper 20 bits of a generation are the group id. The lower 12 bits count from 1 to 4,095 and
+//! then start again at 1. A group's generations are therefore adjacent and never collide with those
+//! of another group.
+//!
+//! Generation 0 holds the store's own metadata:
 //!
 //! | key | value |
 //! |---|---|
@@ -23,8 +26,8 @@ use crate::{Error, GroupId};
 /// 16-byte hash and numbers) are much shorter.
 pub const MAX_KEY_BYTES: usize = 1024;
 
-/// Number of counter bits in a generation. A generation is reused only after 4,095 snapshot
-/// installs, and each install clears its target first.
+/// Number of bits in the key prefix that count the versions of a group's rows. A prefix is reused
+/// only after 4,095 snapshot installs, and each install first deletes any old rows with its prefix.
 const COUNTER_BITS: u32 = 12;
 const MAX_COUNTER: u32 = (1 << COUNTER_BITS) - 1;
 
@@ -38,8 +41,8 @@ const GROUP_ROW_HEADER_BYTES: usize = 1 + 4 + Digest::BYTES + 8 + 1;
 /// Length of the generation prefix on every store key.
 pub(crate) const PREFIX_BYTES: usize = 4;
 
-/// Key prefix that identifies a group and one version of its rows. Each snapshot install starts a
-/// new generation.
+/// A key prefix in the state store that identifies a Raft group and one version of its rows. Each
+/// snapshot install writes its rows under a new prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Generation(u32);
 
@@ -53,7 +56,8 @@ impl Generation {
         Self((group.0 << COUNTER_BITS) | 1)
     }
 
-    /// Returns the generation under which the next snapshot is installed.
+    /// Returns the key prefix for the next version of the group's rows, which the next snapshot
+    /// install uses.
     pub(crate) fn next(self) -> Self {
         let counter = self.0 & MAX_COUNTER;
         let next = if counter == MAX_COUNTER { 1 } else { counter + 1 };
@@ -78,7 +82,7 @@ impl Generation {
         StoreKeyRange { from: prefix(self.0), to: generation_end(self.0) }
     }
 
-    /// Returns the key ranges of all other generations of the same group.
+    /// Returns the key ranges that hold all other versions of the same group's rows.
     pub(crate) fn other_ranges(self) -> Vec<StoreKeyRange> {
         let first = self.0 & !MAX_COUNTER;
         let before = StoreKeyRange { from: prefix(first | 1), to: prefix(self.0) };
@@ -105,9 +109,10 @@ pub(super) fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Returns the exclusive upper bound of a generation's keys.
+/// Returns the exclusive upper bound of all store keys that start with the prefix `generation`.
 fn generation_end(generation: u32) -> Bytes {
-    // The highest generation has no successor, so use the largest possible key as its bound.
+    // The upper bound is normally the next key prefix. The highest prefix has no next one, so use
+    // the largest possible key instead.
     generation.checked_add(1).map_or_else(|| Bytes::from_static(&[0xff; MAX_KEY_BYTES]), prefix)
 }
 
@@ -119,7 +124,8 @@ fn prefix(generation: u32) -> Bytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupMetaRow {
     pub(crate) generation: Generation,
-    /// Digest of the generation's rows, computed without the generation prefix.
+    /// Checksum of the group's current rows. The rows' keys are hashed without their generation
+    /// prefix.
     pub(crate) digest: Digest,
     /// Number of durable log records at the time of the checkpoint. The log must have at least this
     /// many at startup.
@@ -146,7 +152,8 @@ impl GroupMetaRow {
         Some(GroupId(u32::from_be_bytes(group.try_into().ok()?)))
     }
 
-    /// Returns the key range of the system rows, which includes all group metadata rows.
+    /// Returns the key range that the store reserves for its own metadata. The range includes the
+    /// metadata row of every Raft group.
     pub(crate) fn range() -> StoreKeyRange {
         StoreKeyRange { from: prefix(0), to: generation_end(0) }
     }

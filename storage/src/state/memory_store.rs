@@ -16,7 +16,7 @@ pub struct MemoryStateDisk {
 }
 
 impl MemoryStateDisk {
-    /// Creates an empty disk.
+    /// Creates a simulated disk without any rows.
     pub fn new() -> Self {
         Self::default()
     }
@@ -80,7 +80,8 @@ impl MemoryStore {
         self.faults.lock().is_crashed = true;
     }
 
-    /// Schedules a crash during a commit, after `commits` more have succeeded.
+    /// Schedules a simulated crash. The next `commits` commits succeed, and the store crashes
+    /// during the commit after them.
     pub fn crash_after(&self, commits: usize, outcome: CrashOutcome) {
         self.faults.lock().crash_in = Some((commits, outcome));
     }
@@ -163,8 +164,9 @@ impl StateStore for MemoryStore {
 }
 
 impl FaultState {
-    /// Applies scheduled faults to a commit. Returns an error to reject it, `Some` to crash during
-    /// it, or `None` to proceed.
+    /// Decides whether a scheduled fault affects this commit. Returns an error if the commit must
+    /// fail, `Some` if the store must crash during the commit, and `None` if the commit can
+    /// proceed.
     fn on_commit(&mut self) -> Result<Option<CrashOutcome>, Error> {
         if self.is_crashed {
             return Err(Error::Closed);

@@ -43,7 +43,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The expected current, frozen and durable rows.
+/// The rows that the test expects: the latest rows, the rows of the pending checkpoint, and the
+/// rows on disk.
 #[derive(Default)]
 struct Model {
     current: RowMap,
@@ -61,7 +62,8 @@ struct Harness<'a> {
 }
 
 fn key(index: u8) -> Bytes {
-    // Keys have different lengths, and some are prefixes of others.
+    // Generate keys of different lengths, so that the test also covers keys that are a prefix of
+    // another key.
     Bytes::from(vec![index / 3; 1 + usize::from(index % 3)])
 }
 
@@ -210,7 +212,8 @@ proptest! {
         for step in steps.into_iter().filter(|step| !matches!(step, Step::Crash)) {
             run = run.step(step);
         }
-        // First commit any memtable that an earlier step froze but did not commit.
+        // Complete any checkpoint that an earlier random step started, so that the crash below
+        // interrupts a new checkpoint.
         run.freeze();
         run.commit();
         run.write(0, Some(1), false);

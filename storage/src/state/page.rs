@@ -14,26 +14,30 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{keys::MAX_KEY_BYTES, value_log::ValuePointer};
 
-/// Maximum size of a value stored inside a page. Messages are larger, while mailbox, device and
-/// timer rows are smaller.
+/// Maximum size of a value that is stored directly in its page of rows. Larger values go to
+/// separate value files. Messages are above this limit, while mailbox, device and timer rows are
+/// below it.
 pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
 /// Target page size, which holds on the order of 100 small rows. Changing one row rewrites the
 /// whole page.
 const TARGET_PAGE_BYTES: usize = 4 * 1024;
-/// Pages above this size are split. The margin over the target size avoids frequent splits.
+/// A page of rows is split when it exceeds this size. The limit is well above the target page size,
+/// so that pages are not split too often.
 const MAX_PAGE_BYTES: usize = 6 * 1024;
 
 const ROW_HEADER_BYTES: usize = 1 + 2 + 2;
 /// Value length that marks a value as stored in a value file.
 const EXTERNAL_VALUE_MARKER: u16 = u16::MAX;
 
-/// A row's value in a page: either inline or a pointer into a value file.
+/// A row's value as stored in a page of rows. It is either the value itself or a pointer to the
+/// value in a separate file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageValue<'a> {
     /// A small value stored in the page.
     Inline(&'a [u8]),
-    /// Pointer to a large value that is encrypted separately in a value file.
+    /// A pointer to a value that is too large for the page. The value is in a separate file and is
+    /// encrypted on its own.
     External(ValuePointer),
 }
 
@@ -49,7 +53,7 @@ pub(crate) struct Page {
     rows: Vec<RowSlot>,
 }
 
-/// Location of a row's key and value in a page's buffers.
+/// Describes where a decoded page holds the key and the value of one row.
 #[derive(Debug)]
 struct RowSlot {
     /// End offset of the row's key in `keys`. The key starts where the previous key ends.
@@ -66,7 +70,8 @@ enum ValueLocation {
 impl Page {
     /// Decodes a page written by [`encode`]. Returns `None` if it is malformed.
     pub(crate) fn decode(content: Bytes) -> Option<Self> {
-        // Preallocate enough for most pages, to avoid repeated reallocation on every row lookup.
+        // Preallocate buffers that are large enough for most pages. Row lookups decode pages all
+        // the time, so growing the buffers would be expensive.
         let (keys, rows) =
             (Vec::with_capacity(2 * content.len()), Vec::with_capacity(content.len() / 32));
         let mut page = Self { keys, rows, content: content.clone() };
@@ -116,7 +121,8 @@ impl Page {
         last.is_some_and(|last| self.key(0) <= key && key <= self.key(last))
     }
 
-    /// Returns the last key less than `key` and the first key greater than or equal to it.
+    /// Returns the two keys in this page that surround `key`: the last key less than `key`, and the
+    /// first key greater than or equal to `key`.
     pub(crate) fn neighbors(&self, key: &[u8]) -> (Option<&[u8]>, Option<&[u8]>) {
         let index = self.lower_bound(key);
         (
@@ -314,8 +320,8 @@ mod tests {
         ];
         let content = encode(&rows);
         for end in 0..content.len() {
-            // Truncation between rows leaves a well-formed page, which only the checksum can
-            // detect.
+            // A page that is truncated exactly between two rows must still decode. Only the page's
+            // checksum can detect that case.
             assert_eq!(decode(&content[..end]).is_some(), end == 0 || end == 13, "{end}");
         }
         let unordered = [&content[..13], &content[..13]].concat();

@@ -14,24 +14,28 @@ use super::{
 /// State of a scrub in progress over one group's rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RowScrub {
-    /// All keys below this one have been scanned. It has no generation prefix.
+    /// The key at which the scrub continues, without the store's generation prefix. All rows with
+    /// lower keys have been verified.
     next_key: Bytes,
-    /// Digest of the current values of all rows below `next_key`.
+    /// Checksum of the current values of all rows that the scrub has already read, which are the
+    /// rows below `next_key`.
     digest: Digest,
 }
 
 impl RowScrub {
-    /// Returns the key at which the scan continues, without the generation prefix.
+    /// Returns the row key at which the scrub continues. The key does not include the store's
+    /// generation prefix.
     pub(super) fn next_key(&self) -> &Bytes {
         &self.next_key
     }
 
-    /// Returns the digest of the rows scanned so far.
+    /// Returns the checksum of the rows that the scrub has read so far.
     pub(super) fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// Adds the next scanned rows to the digest and returns their size in bytes.
+    /// Adds the rows that the scrub has just read to its running checksum. Returns the size of
+    /// these rows in bytes.
     pub(super) fn add_rows(&mut self, rows: &[(Bytes, Bytes)]) -> u64 {
         let mut bytes = 0;
         for (key, value) in rows {
@@ -44,7 +48,8 @@ impl RowScrub {
         bytes
     }
 
-    /// Updates the digest when a checkpoint changes a row that was already scanned.
+    /// Updates the scrub's running checksum when a checkpoint changes a row that the scrub has
+    /// already read.
     pub(super) fn on_row_changed(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
         if *key < *self.next_key {
             self.digest.update(key, old, new);

@@ -41,14 +41,15 @@ fn scrub_all(state: &GroupState, rows: usize) -> Result<u64, Error> {
     }
 }
 
-/// Returns the store key for `key`, including its generation prefix.
+/// Returns the full key under which the row `key` is stored on `disk`, including the prefix that
+/// the store adds.
 fn stored_key(disk: &MemoryStateDisk, key: &Bytes) -> Bytes {
     let rows = disk.rows();
     rows.iter().map(|(key, _)| key).find(|stored_key| stored_key.ends_with(key)).unwrap().clone()
 }
 
-/// Returns the changes that a stale page can cause: an old value, a missing row and a resurrected
-/// row.
+/// Returns three row changes that simulate reading an outdated page from disk: a row has an old
+/// value, a row is missing, and a deleted row reappears.
 fn stale_writes(disk: &MemoryStateDisk) -> [(Bytes, Option<Bytes>); 3] {
     let store_key = stored_key(disk, &key(17));
     let mut deleted_key = store_key.to_vec();
@@ -112,7 +113,8 @@ fn snapshot_write_fails_on_stale_rows() {
 fn database_with_stale_rows_is_rebuilt_on_open() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state");
-    // Each row and sled's log are valid, so only the digests can detect the problem.
+    // Verify all rows at startup. The modified rows have valid checksums and sled's log is
+    // complete, so only the digests over all rows can detect the changes.
     let config = SledConfig { verify_rows: true, ..SledConfig::default() };
     let open = || SledStore::open(&path, config.clone()).unwrap();
     for kind in 0..5 {
@@ -134,7 +136,8 @@ fn database_with_stale_rows_is_rebuilt_on_open() {
             0 => store.overwrite(&rows[5].0, Some(b"old")),
             1 => store.overwrite(&rows[5].0, None),
             2 => store.overwrite(&[&rows[5].0[..], b"x"].concat(), Some(b"deleted since")),
-            // Delete the group's metadata row, or replace it with a stale one.
+            // The last two cases corrupt the group's metadata row: one deletes it, and the other
+            // replaces it with an outdated version.
             3 => store.overwrite(&group, None),
             _ => {
                 let row = keys::GroupMetaRow::decode(GROUP, &store.get(&group).unwrap().unwrap());
@@ -156,8 +159,8 @@ fn erase_deletes_corrupt_rows() {
     let store = Arc::new(store);
     let state = GroupState::open(store.clone(), GROUP).unwrap();
     let mut write = state.write();
-    // Use a large value, which is stored outside its page. A corrupt page would fail the whole
-    // database.
+    // Use a value that is large enough to be stored outside its page of rows, so that only this
+    // value is corrupted. A corrupt page would make the whole database fail.
     write.put(&bytes("a"), vec![1; 9_000].into());
     write.set_applied(bytes("at 1"));
     let frozen = write.freeze().unwrap();

@@ -14,12 +14,14 @@ pub const MAX_BATCH_BYTES: usize = 256 * 1024 * 1024;
 pub enum Lookup {
     /// The row exists and has this value.
     Found(Bytes),
-    /// The key is absent, and so is every other key in this surrounding range.
+    /// The row does not exist. The store has no rows anywhere in this key range, which contains the
+    /// requested key.
     Gap(StoreKeyRange),
 }
 
 impl Lookup {
-    /// Returns the empty range around an absent `key`, bounded by its known neighbors.
+    /// Returns the lookup result for a `key` that does not exist. The result holds the empty key
+    /// range between the neighboring keys `prev` and `next`, as far as they are known.
     pub(super) fn gap_between(prev: Option<&[u8]>, key: &[u8], next: Option<&[u8]>) -> Self {
         let from = prev.map_or_else(|| Bytes::copy_from_slice(key), successor);
         let to = next.map_or_else(|| successor(key), Bytes::copy_from_slice);
@@ -50,11 +52,12 @@ pub trait StateStore: Send + Sync + 'static {
     /// so this can be used to delete corrupt rows.
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Bytes>, Error>;
 
-    /// Durably applies a batch of puts (`Some`) and deletes (`None`). The last change to each key
-    /// wins.
+    /// Durably applies a batch of puts (`Some`) and deletes (`None`). If a key occurs several
+    /// times, its last change wins.
     ///
-    /// The batch is atomic across crashes. Concurrent reads may see part of it, which the frozen
-    /// memtable hides from callers.
+    /// After a crash, the store has either the whole batch or none of it. Concurrent reads may see
+    /// part of the batch. Users of `GroupState` do not notice this, because it serves these rows
+    /// from memory until the commit finishes.
     ///
     /// # Errors
     /// After any error other than [`Error::TooLarge`], the store rejects all writes. Whether the

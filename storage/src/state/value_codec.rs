@@ -17,7 +17,8 @@ pub(super) const MAX_ENCODING_OVERHEAD_BYTES: usize =
 
 const CRC_BYTES: usize = 4;
 const KEY_ID_BYTES: usize = 4;
-/// Prefix of the associated data and of the checksum input for encrypted values.
+/// Fixed bytes that identify an encrypted row value. They are the start of both the AES-GCM
+/// associated data and the input of the value's checksum.
 const TAG: [u8; 4] = *b"HGRW";
 
 /// Reason why a stored value could not be decoded.
@@ -54,7 +55,8 @@ pub(super) fn encode_value(key: &[u8], value: &[u8], encryptor: &Encryptor) -> V
 pub(super) fn encryption_key_id(key: &[u8], stored: &[u8]) -> Result<u32, ValueDecodeError> {
     let (value, crc) = stored.split_last_chunk::<CRC_BYTES>().ok_or(ValueDecodeError::Corrupt)?;
     let crc = u32::from_be_bytes(*crc);
-    // Try the encrypted format first, since almost all values use it.
+    // The checksum shows whether the value is encrypted. Try the checksum for encrypted values
+    // first, since almost all values are encrypted.
     match value.first_chunk::<KEY_ID_BYTES>() {
         Some(key_id) if encrypted_crc(key, value) == crc => Ok(u32::from_be_bytes(*key_id)),
         _ if plain_crc(key, value) == crc => Ok(NO_KEY),

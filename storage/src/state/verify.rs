@@ -18,8 +18,9 @@ const SCAN_BATCH_ROWS: usize = 256;
 /// the disk.
 const MAX_THREADS: usize = 4;
 
-/// Returns the records that the log must contain, according to each group's last checkpoint. Pass
-/// the result to the log's configuration.
+/// Returns the minimum number of Raft log records that each group must have, according to its last
+/// checkpoint. Pass the result to the log's configuration, so that recovery can detect lost
+/// records.
 ///
 /// # Errors
 /// Returns an error if the group metadata rows are unreadable or corrupt.
@@ -65,7 +66,8 @@ pub(super) fn check_all_groups(
     })
 }
 
-/// Returns all group metadata rows after verifying them against `groups_digest`.
+/// Returns the metadata row of every Raft group, after checking that the rows together match the
+/// checksum `groups_digest`.
 pub(super) fn check_group_rows(
     store: &dyn StateStore,
     groups_digest: &Digest,
@@ -80,7 +82,7 @@ pub(super) fn check_group_rows(
     if digest != *groups_digest {
         return Err(corruption_error(
             "group metadata rows",
-            "digest does not match the last commit",
+            "the digest of the rows does not match the digest saved by the last commit",
         ));
     }
     Ok(rows)
@@ -119,7 +121,7 @@ pub(crate) fn digest_mismatch_error(group: GroupId) -> Error {
     crate::metrics::state_corruption_found();
     corruption_error(
         &format!("state rows of group {}", group.0),
-        "digest does not match the last checkpoint",
+        "the digest of the rows does not match the digest saved by the last checkpoint",
     )
 }
 

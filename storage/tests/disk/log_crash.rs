@@ -1,7 +1,9 @@
-//! Tests that acknowledged log writes survive `kill -9` and power loss in a real process.
+//! Tests that acknowledged writes to the Raft log survive `kill -9` and power loss in a real
+//! process.
 //!
-//! The test runs its own binary as a child process, which reports each durable write on standard
-//! output. `chaos-tests/preload/powercut.c` simulates a power loss that keeps only synced data.
+//! Each test runs the test binary again as a child process, which prints a line for each durable
+//! write. To simulate a power loss, the child runs with the library
+//! `chaos-tests/preload/powercut.c`, which keeps only the data that was synced.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +26,8 @@ const DIR_ENV_VAR: &str = "HELIOGRAPH_TEST_LOG_DIR";
 const GROUPS: u32 = 4;
 /// Number of crashes per test on the same log directory.
 const CRASHES: usize = 8;
-/// Enough concurrent writes that every sync has a batch and every kill interrupts a write.
+/// Maximum number of unacknowledged log writes in the child process. With this many, every sync
+/// covers several writes, and killing the child always interrupts a write.
 const MAX_IN_FLIGHT_WRITES: u64 = 64;
 
 fn config(dir: &Path) -> SegmentLogConfig {
@@ -62,7 +65,8 @@ fn child() {
         let group = GroupId((iteration % u64::from(GROUPS)) as u32);
         let last = log.group(group).last.map_or(0, |last| last.index);
         match iteration % 37 {
-            // Use the last index as the vote, so that votes keep increasing across restarts.
+            // Save the group's last log index as its vote. The votes then keep increasing across
+            // restarts, so the test can detect a lost vote.
             36 => {
                 let vote = Bytes::from(last.to_string());
                 log.save_vote(
@@ -224,11 +228,13 @@ fn cut_power(dir: &Path, shadow: &Path) {
     fs::create_dir(dir).expect("the test directory should be writable");
     let names = fs::read_to_string(shadow.join("names"))
         .expect("the preload library should have written the file list");
-    // Lines that start with `d` are subdirectories, which the log does not use.
+    // Restore the files in the saved directory listing. Skip lines that start with `d`, which are
+    // subdirectories, because the log has none.
     for line in names.lines().filter(|line| !line.starts_with('d')) {
         let (number, name) =
             line.split_once(' ').expect("each line should have a number and a file name");
-        // A file whose contents were never synced is restored as empty.
+        // The preload library saves a file's contents only when the file is synced. Restore a file
+        // that was never synced as empty.
         let bytes = fs::read(shadow.join(number)).unwrap_or_default();
         fs::write(dir.join(name), bytes).expect("the test directory should be writable");
     }
@@ -268,8 +274,8 @@ fn power_loss_loses_no_acknowledged_writes() {
 
 #[test]
 fn power_loss_loses_writes_when_syncs_are_skipped() {
-    /// Several runs are needed, because one may end just after another sync has persisted
-    /// everything.
+    /// Number of simulated power losses to try. A single run may lose no writes, if it ends just
+    /// after another sync has persisted everything.
     const RUNS: usize = 8;
     let loses_writes = |run| {
         let base = crate::scratch::dir();

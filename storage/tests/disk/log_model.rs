@@ -124,8 +124,9 @@ impl Fixture for OnDisk {
                 let mut names: Vec<_> = names
                     .map(|name| name.expect("the directory entry should have a name").path())
                     .collect();
-                // Copy the sync watermark first, because after a real kill it is never ahead of the
-                // segments.
+                // Sort the files so that the watermark file, which records how far the log is
+                // synced, is copied first. As after a real kill, it then never refers to data that
+                // the segments lack.
                 names.sort_by_key(|path| (path.extension().is_some(), path.clone()));
                 names
             };

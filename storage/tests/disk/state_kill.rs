@@ -28,7 +28,8 @@ const DIR_ENV_VAR: &str = "HELIOGRAPH_STATE_KILL_DIR";
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
 const ROUNDS: u64 = 15;
-/// Applied entries between two checkpoints, and checkpoints between two snapshots.
+/// Number of log entries that the test applies between two checkpoints. `SNAPSHOT_CHECKPOINTS` is
+/// the number of checkpoints between two snapshots.
 const CHECKPOINT_ENTRIES: u64 = 25;
 const SNAPSHOT_CHECKPOINTS: u64 = 7;
 
@@ -112,8 +113,8 @@ fn command(dir: &Path) -> Command {
     command
 }
 
-/// Kills the child after `reports` durability reports for `store_name`. Returns each group's last
-/// reported applied position.
+/// Runs the child process, and kills it after it has reported `reports` durable writes to the store
+/// `store_name`. Returns the last log position that the child reported for each group.
 fn run_and_kill(mut command: Command, store_name: &str, reports: usize) -> BTreeMap<u32, u64> {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(|line| line.unwrap());
@@ -197,10 +198,12 @@ fn run_until_power_cut(
     fs::remove_dir_all(&state).unwrap();
     fs::create_dir(&state).unwrap();
     let names = fs::read_to_string(shadow.join("names")).unwrap();
-    // Lines that start with `d` are subdirectories, which sled recreates as needed.
+    // Restore the files in the saved directory listing. Skip lines that start with `d`, which are
+    // subdirectories, because sled recreates those itself.
     for line in names.lines().filter(|line| !line.starts_with('d')) {
         let (number, name) = line.split_once(' ').unwrap();
-        // A file whose contents were never synced is restored as empty.
+        // The preload library saves a file's contents only when the file is synced. Restore a file
+        // that was never synced as empty.
         let content = fs::read(shadow.join(number)).unwrap_or_default();
         fs::write(state.join(name), content).unwrap();
     }
@@ -240,7 +243,8 @@ fn unsynced_checkpoints_are_lost_on_power_loss() {
     assert!(decode(state.durable_applied()) < durable[&GROUPS[0].0]);
 }
 
-/// A reported snapshot must survive a power loss, because the log is purged up to it.
+/// Checks that a snapshot survives a power loss once it has been reported as written. A node relies
+/// on this when it purges its log up to the snapshot.
 #[test]
 fn snapshots_survive_power_loss() {
     let dir = crate::scratch::dir();

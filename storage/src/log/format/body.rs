@@ -38,7 +38,8 @@ pub(crate) struct EntryHeader {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupSummary {
     pub(crate) group: u32,
-    /// The number of the group's last record.
+    /// The record number of the Raft group's last log record. Each group numbers its records
+    /// consecutively, so a gap reveals a lost record.
     pub(crate) record_number: u64,
     pub(crate) vote: Option<Bytes>,
     pub(crate) purged: Option<LogPosition>,
@@ -162,7 +163,7 @@ pub(crate) fn decode_position(body: &[u8]) -> Option<LogPosition> {
     Some(LogPosition { term: u64_at(body, 0), index: u64_at(body, 8) })
 }
 
-/// Reads the body of a head record: the first segment of the log.
+/// Decodes the body of a head record, which is the sequence number of the log's first segment.
 pub(crate) fn decode_head(body: &[u8]) -> Option<u64> {
     let body: &[u8; 8] = body.try_into().ok()?;
     Some(u64::from_le_bytes(*body))
@@ -194,7 +195,8 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, first_segment: u64, groups: &[Grou
     }
 }
 
-/// Reads the body of a state record: the log's first segment and its groups.
+/// Decodes the body of a state record. Returns the sequence number of the log's first segment and a
+/// summary of each Raft group.
 pub(crate) fn decode_state(body: &[u8]) -> Option<(u64, Vec<GroupSummary>)> {
     let header = body.get(..12)?;
     let mut offset: usize = 12;

@@ -16,8 +16,9 @@ pub(super) const FORMAT_VERSION: u32 = 2;
 const FORMAT_VERSION_UNENCRYPTED: u32 = 1;
 /// Size of a segment header in bytes, a multiple of [`RECORD_ALIGNMENT`].
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
-/// Every record starts with this value XORed with the segment's seed. That makes searching past
-/// corruption fast, and prevents payloads from imitating a record start.
+/// Magic number at the start of every log record. It is XORed with the segment's random checksum
+/// seed, so that a payload cannot imitate the start of a record. Recovery searches for it to
+/// quickly find the next record after corrupt data.
 pub(super) const RECORD_MAGIC: u32 = 0x3152_4748;
 /// Size of a record header in bytes.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
@@ -31,12 +32,13 @@ pub(super) const LOG_GROUP: GroupId = GroupId(u32::MAX);
 pub(super) struct SegmentHeader {
     /// Format version of the segment.
     pub(super) version: u32,
-    /// Preallocated file size, or 0 if unknown. The file keeps this size while it is the last
-    /// segment.
+    /// Size in bytes that was preallocated for this segment file, or 0 if unknown. The file keeps
+    /// this size until the log starts the next segment.
     pub(super) allocated_bytes: u32,
     /// The segment's sequence number, which is also its file name.
     pub(super) sequence: u64,
-    /// Number of times the log had been opened when this segment was created.
+    /// Counter that increases each time the log is opened. This is its value at the time the
+    /// segment was created.
     pub(super) epoch: u64,
     /// Random value mixed into each record checksum, so that a payload cannot be mistaken for a
     /// record.
@@ -45,7 +47,8 @@ pub(super) struct SegmentHeader {
     pub(super) previous_bytes: u64,
     /// Checksum of the last valid record in the previous segment.
     pub(super) previous_crc: u32,
-    /// Number of bytes that were synced before this file was renamed into place.
+    /// Number of bytes that were written and synced when the segment file was created, before it
+    /// got its final name.
     pub(super) initial_bytes: u32,
 }
 
@@ -92,8 +95,8 @@ impl SegmentHeader {
     pub(super) fn seed(&self) -> u32 {
         let bytes = self.encode();
         match self.version {
-            // Version 1 included the header's own CRC in the seed, which gives the same value for
-            // every header.
+            // Format version 1 computed the seed over the whole header, including the header's own
+            // CRC. The result is the same for every header, but old segments still need it.
             FORMAT_VERSION_UNENCRYPTED => crc32c::crc32c(&bytes),
             _ => u32_at(&bytes, 60),
         }
@@ -120,15 +123,18 @@ pub(super) enum RecordKind {
     Vote,
     /// Removes all entries after an index.
     Truncate,
-    /// Purges all entries up to a position.
+    /// Removes a Raft group's log entries up to and including a given position.
     Purge,
-    /// Deletes the group.
+    /// Deletes a Raft group's entries and vote from the log.
     Drop,
-    /// A summary of all groups, written at the start of each segment.
+    /// A summary of the log state of all Raft groups, such as their votes and last entries. Each
+    /// segment starts with this record.
     State,
-    /// Removes all segments before a sequence number from the log.
+    /// Stores the sequence number of the log's first segment. Earlier segments are no longer part
+    /// of the log and can be deleted.
     Head,
-    /// An empty record whose `synced_offset` shows that all earlier records are durable.
+    /// An empty log record that only carries the `synced_offset` in its header. It shows recovery
+    /// that all earlier records were synced.
     SyncMark,
 }
 
@@ -200,7 +206,8 @@ pub(super) struct Record<'a> {
 pub(super) struct CrcChain {
     /// Initial value for every record checksum in the segment.
     pub(super) seed: u32,
-    /// Checksum of the last record, or the seed if there are no records yet.
+    /// Checksum of the last log record in the segment. Equals `seed` while the segment has no
+    /// records.
     pub(super) last_crc: u32,
 }
 
@@ -240,8 +247,9 @@ impl CrcChain {
     }
 }
 
-/// Decodes the record at `offset` without checking its link to the previous record. Returns `None`
-/// if no valid record starts there.
+/// Decodes the log record at `offset` and verifies its own checksum. Does not check the previous
+/// record's checksum, which the record also stores. Returns `None` if no valid record starts at
+/// `offset`.
 pub(super) fn decode_record(bytes: &[u8], offset: usize, seed: u32) -> Option<Record<'_>> {
     let rest = bytes.get(offset..)?;
     if rest.len() < RECORD_HEADER_BYTES || u32_at(rest, 0) != RECORD_MAGIC ^ seed {

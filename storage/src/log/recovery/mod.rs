@@ -23,10 +23,11 @@ use replay::{RecordData, Replay};
 use scan::{ScanItem, scan};
 
 const SEGMENT_SUFFIX: &str = ".log";
-/// Size of each read and of the read-ahead during recovery.
+/// Size of each read and of the read-ahead during log recovery.
 ///
-/// The state store opens concurrently with hundreds of small sequential reads, each queued behind
-/// ours. At 500 MB/s, 4 MiB delays each by about 8 ms, and a whole segment would by 130 ms.
+/// The state store opens at the same time and makes hundreds of small reads, one after another.
+/// Each of them waits for a log read to finish. At 500 MB/s, a 4 MiB read causes a wait of about 8
+/// ms, while reading a whole segment would cause 130 ms.
 const READ_CHUNK_BYTES: usize = 4 << 20;
 /// Files with a higher sequence number are ignored, so that a stray file cannot exhaust the
 /// numbers.
@@ -37,9 +38,9 @@ pub(super) const REASON_MISSING_FILE: &str = "the file is missing";
 const REASON_BAD_HEADER: &str = "the segment header is corrupt";
 const REASON_SEQUENCE_MISMATCH: &str = "the segment's sequence number does not match its file name";
 const REASON_CORRUPT: &str = "synced log data is corrupt";
-const REASON_ENDS_EARLY: &str = "synced records are missing from the end of the segment";
+const REASON_ENDS_EARLY: &str = "synced records are missing from the end of the log segment file";
 const REASON_TRUNCATED: &str = "the last segment is shorter than its preallocated size";
-const REASON_TOO_LONG: &str = "the file exceeds the maximum segment size";
+const REASON_TOO_LONG: &str = "the log file exceeds the maximum segment size";
 
 /// Sequence numbers of the segment and index files in the log directory.
 #[derive(Debug, Default)]
@@ -49,8 +50,8 @@ pub(super) struct DirListing {
     pub(super) indexes: BTreeSet<u64>,
 }
 
-/// A valid record past the last known synced offset. Recovery rewrites it into the new segment to
-/// make it durable.
+/// A valid log record that may not have been synced before the crash. Recovery copies it into the
+/// new segment to make it durable.
 pub(super) struct UnconfirmedRecord {
     pub(super) header: RecordHeader,
     pub(super) body: Vec<u8>,
@@ -64,7 +65,8 @@ pub(super) struct Recovered {
     /// Segments that were loaded from their index files.
     pub(super) indexed: BTreeSet<u64>,
     pub(super) unconfirmed: Vec<UnconfirmedRecord>,
-    /// Synced length and last checksum of the last segment, for the next segment's header.
+    /// Synced length and last record checksum of the log's last segment. Recovery stores both in
+    /// the header of the new segment that it creates.
     pub(super) previous: (u64, u32),
     pub(super) last_sequence: u64,
     pub(super) epoch: u64,
@@ -137,7 +139,8 @@ pub(super) fn recover(
                 replay_sealed(opened, &bytes, successor.as_ref(), replay);
             }
             if let Some(next) = successor {
-                // A power loss may have undone the truncation of the preallocated space.
+                // Use the valid length from the next segment's header. The file may be longer,
+                // because a power loss can undo the truncation of its unused preallocated space.
                 segment.bytes = segment.bytes.min(next.previous_bytes);
             }
             if !is_consecutive {
@@ -182,8 +185,9 @@ impl OpenedSegment {
         Ok(OpenedSegment { sequence, segment, header })
     }
 
-    /// Replays the segment from its index file. Returns `None`, without replaying anything, if no
-    /// valid index matches the `next` segment's header.
+    /// Replays this segment's records from its index file instead of reading the segment. The index
+    /// must match the length and checksum stored in the `next` segment's header. Otherwise, replays
+    /// nothing and returns `None`.
     fn replay_from_index(
         &self,
         disk: &dyn Disk,
@@ -201,7 +205,7 @@ impl OpenedSegment {
         if self.segment.bytes < expected.bytes {
             return None;
         }
-        // Ignore errors here, because the segment itself can be read instead.
+        // Ignore errors from the index file, because recovery can read the segment itself instead.
         let file = disk.open(&index_path(dir, self.sequence)).ok()?;
         // A valid index is never larger than its segment.
         let len = file.len().ok().filter(|len| *len <= expected.bytes)?;
@@ -224,7 +228,10 @@ impl OpenedSegment {
     ) -> Result<(), Error> {
         let error = |source| io_error("read", &segment_path(dir, self.sequence), source);
         let len = if self.header == Err(REASON_TOO_LONG) { 0 } else { self.segment.bytes };
-        bytes.resize(usize::try_from(len).expect("the length was checked to fit in u32"), 0);
+        bytes.resize(
+            usize::try_from(len).expect("the segment length was already checked to fit in u32"),
+            0,
+        );
         let mut at = 0;
         for chunk in bytes.chunks_mut(READ_CHUNK_BYTES) {
             let (offset, size) = (at, chunk.len() as u64);
@@ -261,7 +268,8 @@ fn replay_sealed(
     }
 }
 
-/// Replays the last segment, and collects records past the synced offset for rewriting.
+/// Replays the log's last segment. Also collects the records that may not have been synced, so that
+/// recovery can write them again.
 ///
 /// If the file is truncated or a later segment is missing, all remaining data is treated as synced.
 fn replay_last(
@@ -305,7 +313,8 @@ fn replay_last(
 
 fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
     match item {
-        // Sync marks and state records describe only their own segment, so they are not copied.
+        // Do not copy sync marks and state records into the new segment, because they are valid
+        // only for the segment in which they were written.
         ScanItem::Record(_, record)
             if matches!(record.header.kind, RecordKind::SyncMark | RecordKind::State) =>
         {

@@ -36,7 +36,7 @@ const LOCK_FILE: &str = "lock";
 /// Suffix of a file that has not yet been renamed into place.
 const TEMP_SUFFIX: &str = ".new";
 
-/// The recovered state and files of a newly opened log.
+/// A Raft log that has just been opened: the recovered state of its groups, and its open files.
 pub(crate) struct OpenedLog {
     pub(crate) groups: BTreeMap<GroupId, WrittenGroup>,
     pub(crate) usage: SegmentUsage,
@@ -49,8 +49,8 @@ pub(crate) struct OpenedLog {
     pub(crate) lock: Arc<dyn DiskFile>,
 }
 
-/// Callback that returns the records that the log must contain, according to the node's other
-/// files.
+/// Callback that returns the minimum number of log records that each Raft group must have,
+/// according to the node's other files.
 pub(crate) type LoadExpectations<'a> = Box<dyn FnOnce() -> Result<LogExpectations, Error> + 'a>;
 
 /// Opens the log in `config.dir`. Calls `load_expectations` after reading the segments and before
@@ -68,7 +68,8 @@ pub(crate) fn open(
     let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
     let recovered = recover(disk, dir, &listing, &mut replay)?;
-    // A killed process may have left unsynced data in the page cache.
+    // Sync all segments, because a killed process may have left data in the page cache that
+    // recovery has read but that is not durable.
     for (sequence, segment) in &recovered.segments {
         let path = segment_path(dir, *sequence);
         segment.file.sync_all().map_err(|source| io_error("fsync", &path, source))?;
@@ -76,8 +77,8 @@ pub(crate) fn open(
     disk.sync_dir(dir).map_err(|source| io_error("fsync", dir, source))?;
 
     config.expectations = load_expectations()?;
-    // Every group that may be found corrupt needs a summary in the new state record to persist
-    // that.
+    // The new segment starts with a summary of each group, which also stores whether the group is
+    // corrupt. Add every group that may still turn out to be corrupt, so that it has a summary.
     let expected = config.expectations.min_records.keys().copied();
     let unconfirmed = recovered.unconfirmed.iter().map(|record| record.header.group);
     expected.chain(unconfirmed).for_each(|group| replay.ensure_group(group));
@@ -104,23 +105,24 @@ pub(crate) fn open(
     if config.keys.is_new() && replayed.missing_keys > 0 {
         return Err(Error::KeysMissing { path: dir.clone() });
     }
-    // Persist the corruption flags, so that they remain after the corrupt segments are deleted.
+    // Save in the new segment which groups are corrupt, so that this is still known after the
+    // corrupt segments are deleted.
     for summary in &mut summaries {
         summary.is_corrupt |=
             replayed.groups.get(&summary.id()).is_some_and(|group| group.corruption.is_some());
     }
     let (header, bytes, _) = plan.encode(&summaries);
     let active = create_segment(disk, config, &header, &bytes)?;
-    // Durably replace the watermark, so that a power loss cannot restore one that refers to missing
-    // segments.
+    // Durably replace the watermark file, which records how far the log is synced. Otherwise a
+    // power loss could restore an old watermark that refers to missing segments.
     let watermark = SyncWatermark::create(disk, dir, active.synced_offset())?;
     let report = report(&replayed, &recovered, sequences.len(), active.epoch);
     let mut segments: BTreeMap<u64, Segment> = recovered.segments.into_iter().collect();
     if let Some(last) =
         segments.get_mut(&recovered.last_sequence).filter(|_| recovered.previous.0 > 0)
     {
-        // The new segment records the previous segment's valid length, so the preallocated
-        // remainder can be released.
+        // Truncate the previous segment to release its unused preallocated space. This is safe now,
+        // because the new segment's header stores the valid length.
         let path = segment_path(dir, recovered.last_sequence);
         let result = last.file.set_len(recovered.previous.0);
         result.map_err(|source| io_error("truncate", &path, source))?;
@@ -132,8 +134,8 @@ pub(crate) fn open(
     Ok((OpenedLog { groups, usage, segments, indexed, active, watermark, lock }, report))
 }
 
-/// Creates the next segment with `summaries` as its state record. The file is synced before it is
-/// renamed into place.
+/// Creates the next log segment. Its first record holds `summaries`, the current state of each Raft
+/// group. The file is synced before it gets its final name.
 pub(crate) fn roll_segment(
     disk: &dyn Disk,
     config: &SegmentLogConfig,
@@ -165,8 +167,8 @@ struct NewSegment<'a> {
 }
 
 impl NewSegment<'_> {
-    /// Returns the new segment's header, its initial bytes, and the offsets of the rewritten
-    /// unconfirmed records.
+    /// Encodes the start of a new log segment. Returns its header, its initial bytes, and the
+    /// offsets of the possibly unsynced records that recovery copied into it.
     fn encode(&self, summaries: &[GroupSummary]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
         let mut header = SegmentHeader {
             version: FORMAT_VERSION,
@@ -178,8 +180,9 @@ impl NewSegment<'_> {
             previous_crc: self.previous.1,
             initial_bytes: 0,
         };
-        // Encode twice: the header stores the records' length, and its checksum seeds the record
-        // checksums.
+        // Encode the records twice. The header must store their total length, which the first pass
+        // measures. The record checksums depend on the final header, so the second pass computes
+        // them.
         let (bytes, _) = self.encode_records(&header, summaries);
         let bytes = u32::try_from(bytes.len()).expect("a state record is far smaller than 4 GiB");
         header.initial_bytes = bytes;
@@ -271,7 +274,8 @@ pub(crate) fn inspect_segments(
     Ok(report(&replayed, &recovered, sequences.len(), recovered.epoch))
 }
 
-/// Reports corruption if the log's recorded first segment is missing.
+/// Reports corruption if segment files are missing at the start of the log. The log's records store
+/// which segment must be the first.
 fn check_missing_first_segments(sequences: &[u64], replay: &mut Replay) {
     let expected_first = replay.first_segment;
     if sequences.first().is_some_and(|first| *first > expected_first && expected_first > 0) {

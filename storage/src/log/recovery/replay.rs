@@ -1,7 +1,11 @@
-//! Rebuilds each group's state from log records, and detects which groups lost records.
+//! Rebuilds each Raft group's state from log records, and detects which groups lost records. Replay
+//! does no I/O.
 //!
-//! Replay does no I/O. A lost record shows as a gap in its group's record numbers, at the group's
-//! next record or the next state record. If the last segment is corrupt, a group with no record
+//! Each group numbers its records consecutively, so a lost record leaves a gap. The gap becomes
+//! visible at the group's next record, or in the summary of all groups at the start of the next
+//! segment.
+//!
+//! If the last segment is corrupt, there may be no such later record. A group without a record
 //! after the corruption may have lost data, so it is marked corrupt too.
 
 use std::{
@@ -29,11 +33,12 @@ use crate::{
 };
 
 const REASON_MISSING_RECORDS: &str = "records of this group are missing";
-const REASON_PREVIOUSLY_CORRUPT: &str = "corruption was detected at an earlier startup";
+const REASON_PREVIOUSLY_CORRUPT: &str =
+    "this group's log was already found to be corrupt before this startup";
 const REASON_MISSING_ENTRIES: &str = "log entries are missing";
 const REASON_BEHIND_CHECKPOINT: &str =
     "the log has fewer records than the last checkpoint requires";
-const REASON_UNREADABLE_TAIL: &str = "records after this group's last record are unreadable";
+const REASON_UNREADABLE_TAIL: &str = "the log is unreadable after this group's last known record";
 const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
 const REASON_MALFORMED_BODY: &str = "a record's body is invalid for its type";
 
@@ -53,21 +58,23 @@ pub(crate) enum RecordData<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     corruptions: Vec<(RecordLocation, Corruption)>,
-    /// Sequence number of the log's first segment, from the latest head or state record.
+    /// Sequence number of the log's first segment, according to the most recent replayed record
+    /// that stores this number.
     pub(crate) first_segment: u64,
     records: u64,
     groups: BTreeMap<GroupId, ReplayGroup>,
     usage: SegmentUsage,
     dir: PathBuf,
-    /// Whether a state record has been replayed. The first one defines which groups exist.
+    /// Whether a state record (the summary of all groups at the start of a segment) has been
+    /// replayed. The first such record defines which groups exist.
     has_state_record: bool,
 }
 
 #[derive(Debug, Default)]
 struct ReplayGroup {
     written: WrittenGroup,
-    /// Indexes of entries whose original segment was deleted. Later relocation records must supply
-    /// them.
+    /// Log indexes of entries whose original segment has been deleted. Compaction copied these
+    /// entries first, so replay must find them in later records.
     pending_relocations: Range<u64>,
     relocated: BTreeMap<u64, EntryLocation>,
     last_record: RecordLocation,
@@ -124,7 +131,8 @@ impl Replay {
         }
     }
 
-    /// Returns the current summary of every group, for a state record.
+    /// Returns the current summary of every Raft group, to be written at the start of a new
+    /// segment.
     pub(crate) fn summaries(&self) -> Vec<GroupSummary> {
         let summaries = self.groups.iter().map(|(id, group)| {
             let summary = group.written.summary(*id);
@@ -195,7 +203,8 @@ impl Replay {
         ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
     }
 
-    /// Adds an empty group if it is unknown, because other files or later records refer to it.
+    /// Adds `group` with an empty log if replay has not seen it yet. This is for groups that the
+    /// node's other files or later log records refer to.
     pub(crate) fn ensure_group(&mut self, group: GroupId) {
         if group != LOG_GROUP {
             self.groups.entry(group).or_default();
@@ -210,8 +219,8 @@ impl Replay {
         let missing = self.corruption_at(location, REASON_MISSING_RECORDS);
         let listed: BTreeSet<GroupId> = summaries.iter().map(GroupSummary::id).collect();
         for (_, group) in self.groups.iter_mut().filter(|(id, _)| !listed.contains(id)) {
-            // A group is deleted only by a drop record. If the state record omits it without one,
-            // records were lost.
+            // This group is missing from the segment's summary of all groups, but replay saw no
+            // record that deletes it. Records must have been lost.
             group.mark_corrupt(missing.clone(), &mut self.usage);
             group.last_record = location;
         }
@@ -270,7 +279,8 @@ impl Replay {
 }
 
 impl<'a> RecordData<'a> {
-    /// Returns the body of a record without entries. Segment indexes store such bodies in full.
+    /// Returns the body of a log record. Use this only for record types without Raft entries,
+    /// because segment index files omit entry payloads.
     fn body(self) -> &'a [u8] {
         match self {
             RecordData::Body(body) | RecordData::Indexed(body) => body,
@@ -293,8 +303,8 @@ impl ReplayGroup {
         self.pending_relocations = 0..0;
     }
 
-    /// Takes the vote and positions from a state record. Entry locations come only from entry
-    /// records.
+    /// Copies the group's vote, record number, and purged and last positions from `summary`. The
+    /// disk locations of entries are unchanged, because a summary does not contain them.
     fn apply_summary(&mut self, summary: &GroupSummary) {
         self.written.record_number = summary.record_number;
         self.written.vote = summary.vote.clone();
@@ -354,8 +364,8 @@ impl ReplayGroup {
             Some(last) => last.index.checked_add(1) == Some(index),
             None => index <= 1,
         };
-        // Also check the actual entries, because a state record may have set a different last
-        // position.
+        // Also check that the new entry follows the entries replayed so far. `last` is not enough,
+        // because a group summary in the log may have overwritten it.
         let is_adjacent = self.written.end_index().is_none_or(|end| end == index);
         let is_contiguous = self.written.corruption.is_some() || (is_next && is_adjacent);
         is_contiguous.then(|| self.written.append(index, location, usage))
@@ -370,8 +380,8 @@ impl ReplayGroup {
         }
     }
 
-    /// Prepends the relocated entries to the group's log. Returns `false` if any entries are
-    /// missing.
+    /// Adds the entries that compaction copied from deleted segments to the front of the group's
+    /// log. Returns `false` if the log still has missing entries.
     fn merge_relocated(&mut self, usage: &mut SegmentUsage) -> bool {
         if self.written.corruption.is_some() {
             return true;

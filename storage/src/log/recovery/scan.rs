@@ -19,7 +19,8 @@ use crate::log::format::{
 pub(crate) enum ScanItem<'a> {
     /// A valid record and its offset.
     Record(usize, Record<'a>),
-    /// Invalid bytes from this offset to the next valid record.
+    /// A corrupt region of the log segment. It starts at this offset and ends at the next valid
+    /// record.
     Gap(usize),
 }
 
@@ -28,15 +29,15 @@ pub(crate) enum ScanItem<'a> {
 pub(crate) struct SegmentScan<'a> {
     /// The records and gaps in file order.
     pub(crate) items: Vec<ScanItem<'a>>,
-    /// Offset of the end of the last accepted record.
+    /// Byte offset in the segment just past the last record that the scan kept.
     pub(crate) end: usize,
-    /// The checksum chain after the last accepted record.
+    /// State of the chained record checksums after the last record that the scan kept.
     pub(crate) chain: CrcChain,
     /// Offset up to which the segment is known to have been synced.
     pub(crate) durable: usize,
-    /// The checksum of the last record that ends at or below `durable`.
+    /// Checksum of the last log record that lies completely within the synced part of the segment.
     pub(crate) durable_crc: u32,
-    /// Whether a torn write was discarded at `end`.
+    /// Whether the scan discarded an incomplete, unsynced write that starts at the offset `end`.
     pub(crate) is_torn: bool,
 }
 
@@ -107,8 +108,8 @@ impl SegmentScan<'_> {
         }
     }
 
-    /// Rounds the synced offset down to a record boundary. Real syncs always end at one, so an
-    /// offset inside a record is wrong.
+    /// Rounds the segment's synced offset down to the start of a record. A sync always covers whole
+    /// records, so an offset in the middle of a record must be wrong.
     fn align_durable_to_record(&mut self) {
         let durable = self.durable;
         let straddling = self.items.iter().rev().find_map(|item| match item {

@@ -39,7 +39,8 @@ struct SegmentCursor {
     /// Valid length of the segment in bytes.
     limit: u64,
     offset: u64,
-    /// The checksum chain and index encoder, or `None` until the segment header has been read.
+    /// The running record checksum and the encoder of the index file. `None` until the segment
+    /// header has been read.
     encoder: Option<(CrcChain, IndexEncoder)>,
 }
 
@@ -49,8 +50,8 @@ impl IndexBuilder {
         IndexBuilder { disk, indexed, skipped: BTreeSet::new(), current: None }
     }
 
-    /// Indexes about `max_bytes` more bytes. Returns the number read, or 0 if no sealed segment
-    /// needs an index.
+    /// Reads about `max_bytes` more bytes of a finished log segment to build its index file.
+    /// Returns the number of bytes read, or 0 if no finished segment needs an index.
     pub(crate) fn step(&mut self, shared: &Shared, max_bytes: usize) -> Result<u64, Error> {
         let cursor = match self.current.take() {
             Some(cursor) => Some(cursor),
@@ -60,7 +61,8 @@ impl IndexBuilder {
             }
         };
         let Some(mut cursor) = cursor else { return Ok(0) };
-        // Mark the segment as skipped first, so that it is not retried if this step fails.
+        // Put the segment on the skip list before indexing it, and remove it again on success. A
+        // segment whose indexing fails is then not retried.
         self.skipped.insert(cursor.sequence);
         let bytes_read = cursor.read(shared, max_bytes)?;
         if cursor.offset < cursor.limit {
@@ -75,7 +77,7 @@ impl IndexBuilder {
         Ok(bytes_read)
     }
 
-    /// Returns a cursor for the oldest sealed segment that needs an index.
+    /// Returns a read cursor for the oldest finished log segment that still needs an index file.
     fn next_segment(&self, shared: &Shared) -> Option<SegmentCursor> {
         let inner = shared.inner.lock();
         let (active, _) = inner.segments.last_key_value()?;
@@ -92,8 +94,8 @@ impl IndexBuilder {
         })
     }
 
-    /// Deletes the indexes of deleted segments, and of corrupt segments that the next open must
-    /// read in full.
+    /// Deletes the index files of log segments that are deleted or corrupt. Without its index, a
+    /// corrupt segment is read in full at the next startup.
     fn remove_stale_indexes(&mut self, shared: &Shared) -> Result<(), Error> {
         let stale: Vec<u64> = {
             let mut inner = shared.inner.lock();
@@ -159,7 +161,8 @@ impl SegmentCursor {
                 return Ok(read);
             }
             match peek_record_len(&bytes, 0) {
-                // The next record is larger than `max_bytes`, so read it in full.
+                // The next log record is larger than the read limit `max_bytes`. Exceed the limit
+                // to read the whole record, because it can only be verified as a whole.
                 Some(record_len)
                     if self.encoder.is_some()
                         && (bytes.len() + 1..=remaining).contains(&record_len) =>
@@ -201,8 +204,8 @@ impl SegmentCursor {
         offset
     }
 
-    /// Abandons this segment's index. The next open reads the whole segment and reports the
-    /// corruption.
+    /// Stops building the index file of a corrupt segment. The next startup then reads the whole
+    /// segment and reports the corruption.
     fn abort(&mut self) {
         self.encoder = None;
         self.offset = self.limit;

@@ -27,9 +27,11 @@ const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 40;
 /// Size of the fixed fields before each indexed record's data.
 const RECORD_PREFIX_BYTES: usize = 28;
-/// Size of the first index and entry count that precede a record's entries.
+/// Size in bytes of the two fields that precede a record's entries in an index file: the first log
+/// index and the entry count.
 const ENTRIES_PREFIX_BYTES: usize = 12;
-/// Size of an indexed entry: its term and stored payload length.
+/// Size in bytes of one log entry in a segment index file. The file stores only the entry's term
+/// and payload length.
 const ENTRY_BYTES: usize = 12;
 /// Size of the checksum at the end of an index file.
 const CHECKSUM_BYTES: usize = 4;
@@ -136,9 +138,11 @@ pub(super) struct SegmentIndex<'a> {
 pub(super) struct IndexRecord<'a> {
     /// Offset of the record in the segment.
     pub(super) offset: u64,
-    /// The record's header. `synced_offset` is not indexed and is always 0.
+    /// The log record's header. Index files do not store `synced_offset`, so that field is always
+    /// 0.
     pub(super) header: RecordHeader,
-    /// The record's body or, for an entries record, the input for [`decode_entry_headers`].
+    /// The log record's body. For a record with Raft entries, this omits the payloads and must be
+    /// decoded with [`decode_entry_headers`].
     pub(super) data: &'a [u8],
 }
 
@@ -212,7 +216,8 @@ fn split_record(bytes: &[u8]) -> Option<(IndexRecord<'_>, &[u8])> {
     Some((IndexRecord { offset: u64::from(u32_at(prefix, 0)), header, data }, rest))
 }
 
-/// Splits an indexed entries record into its first log index and the per-entry data.
+/// Splits the data that an index file stores for a record with Raft entries. Returns the log index
+/// of the first entry, and the encoded terms and payload lengths.
 fn split_entries(data: &[u8]) -> Option<(u64, &[u8])> {
     let (prefix, list) = data.split_at_checked(ENTRIES_PREFIX_BYTES)?;
     let count = usize::try_from(u32_at(prefix, 8)).ok()?;

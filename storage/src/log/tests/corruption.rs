@@ -133,7 +133,8 @@ fn bit_flips_are_reported_or_harmless() {
     let durable_lengths = durable_lengths(&files);
     let (mut flips, mut isolated) = (0, 0);
     for (path, bytes) in &files {
-        // The stride is coprime with the record alignment, so every header field is hit.
+        // Flip a bit in every 13th byte. Records are aligned to 8 bytes and 13 is coprime with 8,
+        // so the flips reach every field of the record header.
         for offset in (0..bytes.len()).step_by(13) {
             let mut files = files.clone();
             files.get_mut(path).expect("the file should exist")[offset] ^= 1 << (offset % 8);
@@ -179,8 +180,8 @@ fn corruption_is_attributed_to_group_that_lost_records() {
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 2);
 }
 
-/// A running log can attribute corruption in its last segment to one group, which a later open
-/// could not.
+/// Checks that a scrub marks only the group that lost records as corrupt, even in the last segment.
+/// A running log knows each group's latest record, while recovery at startup would not.
 #[test]
 fn corruption_found_by_scrub_affects_only_owning_group() {
     let disk = SimDisk::new(1);
@@ -279,8 +280,8 @@ fn files_after_kill(disk: &SimDisk) -> (Files, ExpectedGroups) {
         append(&log, B, 1 + round, 2 + round, 400);
     }
     let expected_groups = read_all_groups(&log);
-    // Callbacks run before the watermark is updated. One more write ensures that it covers the
-    // earlier writes.
+    // Write one more record, so that the watermark file shows the earlier writes as synced. The log
+    // updates that file only after it has acknowledged a write.
     vote(&log, C, "c");
     let files = disk.contents();
     (files, expected_groups)
@@ -456,7 +457,8 @@ fn random_corruption_never_yields_unwritten_entries() {
                 assert!(actual.payload.starts_with(&original.payload), "seed {seed}: {actual:?}");
             }
         }
-        // After reopening, the same groups must be corrupt and the others unchanged.
+        // Reopen the log. It must report the same groups as corrupt, and the state of all other
+        // groups must be unchanged.
         let states: Vec<_> =
             log.groups().into_iter().map(|group| (group, log.group(group))).collect();
         drop(log);
@@ -577,7 +579,9 @@ fn random_records_with_valid_checksums_do_not_panic() {
             }
         }
         drop(log);
-        // Invalid lengths may reveal more corruption once another segment follows, but never less.
+        // Groups that were corrupt at the first open must still be corrupt at the second. More
+        // groups may be corrupt now, because the new segment can reveal invalid lengths in the
+        // previous one.
         let (_, second_report) = open(&disk).expect("reopening should succeed");
         let still_corrupt = report
             .corrupt_groups
@@ -587,8 +591,8 @@ fn random_records_with_valid_checksums_do_not_panic() {
     }
 }
 
-/// Builds a segment with three votes. Varying the `second` vote gives different histories with the
-/// same layout.
+/// Builds a log segment with three vote records. Different `second` votes of equal length give
+/// segments with different contents but the same record offsets.
 fn segment_with_votes(second: &[u8]) -> (SegmentHeader, Vec<u8>) {
     let header = SegmentHeader {
         version: FORMAT_VERSION,
@@ -623,7 +627,8 @@ fn record_from_different_history_breaks_checksum_chain() {
     let second = 64 + 48..64 + 96;
     let mut mixed = current.clone();
     mixed[second.clone()].copy_from_slice(&other[second]);
-    // Each record on its own has a valid checksum, group and record number.
+    // `mixed` has one record from the other segment. Each record is valid on its own, so only the
+    // chained checksums can reveal the replacement.
     let scanned = scan(&mixed, &header, mixed.len());
     assert_eq!(
         scanned.end,

@@ -111,7 +111,8 @@ fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model
         states.push(model.clone());
         pending.push((number, result_rx));
         if rng.below(3) == 0 {
-            // Index building may fail with the disk, and must not affect the recovered state.
+            // Sometimes build segment index files, which must not change the state that recovery
+            // finds. Ignore errors, because the simulated disk may have failed.
             let _ = log.build_indexes(8 << 10);
         }
         if rng.below(4) == 0 && !await_writes(&mut pending, &mut acknowledged) {
@@ -188,7 +189,8 @@ fn acknowledged_writes_survive_power_loss_at_any_point() {
             let start = assert_state_is_possible(&log, &possible, &context);
             disk.crash_after(rng.below(120));
             possible = run_workload(&log, &start, &mut rng);
-            // In half of the runs, attempt a clean close, which the crash may interrupt.
+            // In half of the runs, start closing the log cleanly. The simulated crash may interrupt
+            // the close.
             if rng.below(2) == 0 {
                 log.close();
             }
@@ -216,15 +218,16 @@ fn io_failures_lose_no_acknowledged_writes() {
                 report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
                 "{context} {report:?}"
             );
-            // The fault may already have been triggered by background compaction.
+            // Cancel the scheduled disk failure. Do not assert that it is still pending, because
+            // background compaction may already have triggered it.
             disk.clear_faults();
             let start = assert_state_is_possible(&log, &possible, &context);
             disk.fail_after(rng.below(60));
             possible = run_workload(&log, &start, &mut rng);
             drop(log);
             disk.clear_faults();
-            // In half of the runs, also lose power, which drops the data that the failure left
-            // unsynced.
+            // In half of the runs, reopen the log and then simulate a power loss. The power loss
+            // drops data that the I/O failure left unsynced.
             if rng.below(2) == 0 {
                 let (log, _) = open(&disk).expect("disk faults were cleared");
                 possible = vec![assert_state_is_possible(&log, &possible, &context)];
@@ -278,7 +281,8 @@ fn lost_tail_is_never_mistaken_for_torn_write() {
         let states = run_workload(&log, &Model::new(), &mut rng);
         let model = states.last().expect("there is at least one possible state");
         for vote in ["1", "2"] {
-            // The watermark covers a write only once the next write has completed.
+            // Make two extra writes, so that the watermark file shows the whole workload as synced.
+            // The file is only guaranteed to cover a write once the next write has completed.
             let vote = Bytes::from_static(vote.as_bytes());
             write_and_wait(&log, |log, done| log.save_vote(spare_group, vote, done))
                 .expect("the write should succeed");

@@ -65,8 +65,8 @@ fn small_log_matches_documented_format() {
     let header = SegmentHeader::decode(&bytes).expect("the header should be valid");
     let mut normalized = header.encode().to_vec();
     let (mut chain, mut offset) = (CrcChain::new(&header), 64);
-    // The number of sync marks depends on thread timing, so omit them and rebuild the checksum
-    // chain.
+    // Remove the sync mark records before comparing with the documentation, because their number
+    // depends on thread timing. Then recompute the chained checksums of the remaining records.
     while let Some(Record { header, body, next_offset, .. }) =
         decode_record(&bytes, offset, chain.seed)
     {
@@ -98,7 +98,8 @@ fn documented_versions_1_and_2_are_readable() {
     let expected = read_all_groups(&open(&disk, &key_disk).0);
     for block in [1, 2] {
         let path = segment_path(Path::new("/log"), 1);
-        // The reference omits the segment's unused preallocated space.
+        // Pad the documented bytes with zeros, because the documentation omits the segment's unused
+        // preallocated space.
         let mut bytes = documented_bytes(block);
         bytes.resize(16 << 10, 0);
         let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
@@ -127,7 +128,8 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
     config.keys = Keyring::unencrypted();
     let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config).map(|_| ());
     assert!(matches!(rejected, Err(Error::KeysMissing { .. })), "{rejected:?}");
-    // Open a copy, because compaction could re-encrypt entries with a newer key.
+    // Check that the log opens with its original key. Use a copy of the disk, because compaction
+    // could re-encrypt the entries with a newer key and break the next check.
     let copy = SimDisk::with_files(&disk.contents(), 1);
     assert!(open(&copy, &key_disk).1.corrupt_groups.is_empty());
 

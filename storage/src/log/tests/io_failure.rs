@@ -76,7 +76,8 @@ fn tail_left_by_failed_sync_is_rewritten_on_open() {
     disk.fail_next_sync();
     append(&log, 2).expect_err("the sync should fail");
     drop(log);
-    // Entry 2 is still readable from the page cache, but no later sync of that file would write it.
+    // After the failed sync, entry 2 is only in the page cache, and no later sync of that file
+    // would write it. Opening the log must write the entry again so that it survives a power loss.
     let log = open_intact(&disk);
     let contents = read_group(&log, A).expect("the read should succeed");
     assert_eq!(contents.entries.len(), 2);
@@ -110,7 +111,8 @@ fn blocked_caller_is_released_when_log_fails() {
                 );
             }
         });
-        // One write is in progress and two are queued. None may complete while the sync is stalled.
+        // Check that no write completes while the disk's sync is stalled. One write is in progress,
+        // and two more fill the queue.
         assert!(results.recv_timeout(Duration::from_millis(1)).is_err());
         disk.unblock_syncs();
         for _ in 1..=20 {

@@ -56,8 +56,8 @@ fn append(log: &SegmentLog, group: GroupId, indexes: std::ops::Range<u64>) {
         .expect("the write should succeed");
 }
 
-/// Retires all old keys and returns how many were destroyed. Saving a vote waits for one step of
-/// the log's writer.
+/// Retires all old storage keys and returns how many were destroyed. While re-encryption is
+/// running, this saves a vote in order to wait for the log's writer thread to make progress.
 fn retire_old_keys(log: &SegmentLog, keys: &Keyring) -> Result<usize, Error> {
     let mut destroyed = 0;
     loop {

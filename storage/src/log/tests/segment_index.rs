@@ -63,8 +63,8 @@ fn fill(log: &SegmentLog) {
             append(log, B, 17, 19, 3000);
         }
         if round == 9 {
-            // This purge leaves the first segment mostly dead, so compaction relocates its live
-            // entries.
+            // Purge most entries in the first segment, so that compaction copies its remaining
+            // entries to the end of the log.
             let up_to = LogPosition { term: 16, index: 165 };
             write_and_wait(log, |log, done| log.purge(A, up_to, done))
                 .expect("the write should succeed");
@@ -100,7 +100,8 @@ fn open_files(files: &Files) -> (SegmentLog, RecoveryReport) {
     open(&SimDisk::with_files(files, 1)).expect("corruption should not make the open fail")
 }
 
-/// Returns the report without the fields that depend on whether indexes were used.
+/// Returns a copy of the recovery report that can be compared between opens with and without
+/// segment index files. The fields that would differ are set to 0.
 fn comparable_report(report: &RecoveryReport) -> RecoveryReport {
     RecoveryReport { bytes_read: 0, indexed_segments: 0, ..report.clone() }
 }
@@ -187,7 +188,8 @@ fn index_of_different_segment_is_ignored() {
     let index_paths = index_files(&files);
     let mut swapped = files.clone();
     swapped.insert(index_paths[1].clone(), files[&index_paths[0]].clone());
-    // Also use an index from another log, whose segments have a different salt.
+    // Replace a second index file with one from a different log. That log has the same entries but
+    // a different checksum salt.
     let earlier = SimDisk::new(2);
     let mut other = config(dir());
     other.salt ^= 1;
@@ -223,19 +225,22 @@ fn random_index_with_valid_checksum_does_not_panic() {
         let disk = SimDisk::with_files(&files, seed);
         let (log, report) = match open(&disk) {
             Ok(opened) => opened,
-            // The mutated index refers to a key that does not exist.
+            // This error is acceptable, because the random changes can make the index file name a
+            // storage key that does not exist.
             Err(Error::KeysMissing { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
         used += usize::from(report.indexed_segments == index_paths.len());
         for group in log.groups() {
-            // Reads detect entry locations that the mutated index got wrong.
+            // The changed index file may give wrong entry locations. Reading such entries must
+            // return an error instead of panicking.
             let read = block_on(log.read(group, 0..u64::MAX, 1 << 20));
             let is_expected =
                 matches!(read, Ok(_) | Err(Error::Corruption { .. } | Error::Purged { .. }));
             assert!(is_expected, "seed {seed}: {read:?}");
         }
-        // The few mutated bytes cannot produce this group id.
+        // Check that appends still work. Use a new group whose id cannot result from the few
+        // changed bytes in the index file.
         append(&log, GroupId(0x7777_7777), 0, 200, 90);
     }
     assert!(used > 100, "only {used} mutated indexes were accepted");
@@ -330,7 +335,8 @@ fn corrupt_segment_is_not_indexed() {
     let disk = SimDisk::with_files(&without_indexes(&files), 1);
     let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corruptions.is_empty());
-    // Corrupt the files while the log is open.
+    // Corrupt an entry's payload while the log is open, so that the index builder is the first to
+    // read the corrupt data.
     let payload = expected[&A].entries[3].payload.clone();
     let corrupted = std::cell::Cell::new(0);
     disk.mutate_files(|bytes| {
@@ -364,7 +370,8 @@ fn indexes_are_deleted_with_their_segments() {
     purge(&log, A, 280);
     purge(&log, B, 42);
     append(&log, A, 281, 282, 90);
-    // The writer deletes dead segments only after running the callbacks.
+    // Poll until some index files are gone, because the writer thread deletes unneeded segments
+    // only after it has acknowledged the purge.
     let started_at = now();
     while index_files(&disk.contents()).len() == index_files(&files).len() {
         assert!(now() < started_at + TIMEOUT, "the indexes of dead segments should be deleted");
@@ -377,7 +384,8 @@ fn indexes_are_deleted_with_their_segments() {
             index_files(&files).iter().map(|path| path.with_extension("log")).collect();
         segments.into_iter().filter(|path| !files.contains_key(path)).collect()
     };
-    // The writer may still be deleting segments, so stop it before the final check.
+    // Close the log before checking for index files without a segment, because its writer thread
+    // may still be deleting segments.
     log.close();
     build_all_indexes(&log);
     assert_eq!(orphaned_indexes(&disk), Vec::<PathBuf>::new());
@@ -397,8 +405,8 @@ fn index_write_failure_is_reported_and_not_retried() {
     fill(&log);
     let mut failed = 0;
     loop {
-        // This step size reads a whole segment at once, so the injected failure hits the index
-        // write.
+        // Use a step size that reads a whole segment at once. The injected disk failure then occurs
+        // while the index file is written.
         let read = log.build_indexes(MIN_SEGMENT_BYTES as usize * 2);
         match read {
             Ok(0) => break,

@@ -128,7 +128,7 @@ pub(crate) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupCont
     let mut entries: Vec<LogEntry> = Vec::new();
     let mut next = first;
     if state.purged.is_none() && block_on(log.read(group, 0..1, 1))?.is_empty() {
-        // There is no entry 0, so this log starts at index 1.
+        // Nothing was purged and there is no entry at index 0, so start reading at index 1.
         next = 1;
     }
     loop {

@@ -18,11 +18,11 @@ use smallvec::SmallVec;
 /// A memtable key, stored inline in the B-tree nodes so that comparisons do not follow pointers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RowKey {
-    /// The key's first 8 bytes as a zero-padded integer. This decides most comparisons, even for
-    /// heap-allocated keys.
+    /// The key's first 8 bytes as an integer, padded with zeros. Most key comparisons need only
+    /// this integer, so they do not have to read a long key from the heap.
     prefix: u64,
-    /// The full key. The 40 inline bytes are word-aligned and fit all message keys, while most
-    /// entity keys are longer.
+    /// The full row key. Keys of up to 40 bytes, a multiple of the word size, need no heap
+    /// allocation. All message keys fit, while most keys of other application data are longer.
     bytes: SmallVec<[u8; 40]>,
 }
 
@@ -58,19 +58,21 @@ impl Deref for RowKey {
     }
 }
 
-/// Estimated memory per row beyond its data: a reference-counted `Bytes` handle, the inline key,
-/// and a slot in a B-tree node that is two-thirds full.
+/// Estimated memory that each memtable row uses in addition to its key and value. This covers the
+/// `Bytes` handle, the key struct, and the row's share of a B-tree node that is two-thirds full.
 const ROW_OVERHEAD_BYTES: usize = 160;
 
-/// A change to one row, relative to the frozen memtable and the store.
+/// A change to one row that is held in memory. It overrides the row's older versions, both in an
+/// older memtable and in the state store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MemtableEntry {
-    /// A row that is absent from the frozen memtable and the store, so deleting it needs no
-    /// tombstone.
+    /// A newly inserted row. No older memtable and no store has this key, so deleting the row can
+    /// simply remove this entry.
     New(Bytes),
-    /// A value that may overwrite a row in the frozen memtable or the store.
+    /// A new value for a row that may already exist in an older memtable or in the state store.
     Put(Bytes),
-    /// A tombstone that hides any row in the frozen memtable or the store.
+    /// Marks the row as deleted. This hides any value that it has in an older memtable or in the
+    /// state store.
     Delete,
 }
 
@@ -123,7 +125,8 @@ impl Memtable {
         self.may_have_tombstones
     }
 
-    /// Sets `key` to `value`. `frozen_change` is the frozen memtable's entry for the key.
+    /// Sets `key` to `value`. `frozen_change` is the change to the same key, if any, in the older
+    /// memtable that is waiting to be written to disk.
     pub(super) fn put(&mut self, key: &[u8], value: Bytes, frozen_change: Option<&MemtableEntry>) {
         let key_bytes = key.len();
         let value_bytes = value.len();
@@ -138,8 +141,8 @@ impl Memtable {
                 self.bytes = self.bytes - old_bytes + value_bytes;
             }
             Entry::Vacant(row) => {
-                // The frozen memtable is committed first, so a row that it deletes will be absent
-                // from the store.
+                // If the older, frozen memtable deletes this key, treat the row as new. That
+                // deletion reaches the store before this memtable does.
                 let absent = matches!(frozen_change, Some(MemtableEntry::Delete));
                 row.insert(if absent {
                     MemtableEntry::New(value)
@@ -171,7 +174,8 @@ impl Memtable {
         }
     }
 
-    /// Deletes `key`. `frozen_change` is the frozen memtable's entry for the key.
+    /// Deletes `key`. `frozen_change` is the change to the same key, if any, in the older memtable
+    /// that is waiting to be written to disk.
     pub(super) fn delete(&mut self, key: &[u8], frozen_change: Option<&MemtableEntry>) {
         self.may_have_tombstones = true;
         match self.changes.entry(RowKey::new(key)) {
@@ -188,8 +192,8 @@ impl Memtable {
         }
     }
 
-    /// Deletes `key` and returns its value. The outer `None` means that this memtable has no entry
-    /// for the key.
+    /// Deletes `key` and returns its previous value. Returns `Some(None)` if the row was already
+    /// deleted. Returns `None`, and changes nothing, if this memtable has no entry for the key.
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         let Entry::Occupied(row) = self.changes.entry(RowKey::new(key)) else { return None };
         self.may_have_tombstones = true;
@@ -199,8 +203,8 @@ impl Memtable {
     }
 }
 
-/// Deletes a memtable row, leaving a tombstone unless the row is new. Returns the old value and the
-/// bytes freed.
+/// Deletes a row from the memtable. A row that exists only in this memtable is removed, and any
+/// other row is replaced by a deletion marker. Returns the old value and the number of bytes freed.
 fn delete_entry(mut row: OccupiedEntry<'_, RowKey, MemtableEntry>) -> (Option<Bytes>, usize) {
     if matches!(row.get(), MemtableEntry::New(_)) {
         let (key, change) = row.remove_entry();

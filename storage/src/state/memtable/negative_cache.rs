@@ -1,8 +1,8 @@
-//! A cache of key ranges that are known to be empty in the store.
+//! A cache of key ranges that are known to have no rows in the state store.
 //!
-//! Many lookups miss, such as checks for a new record or a due timer. The memtables cannot serve a
-//! miss, so each one would decrypt a page. The same key or a nearby one is usually looked up again
-//! soon.
+//! Many lookups find nothing, such as checks whether a record is new or a timer is due. A memtable
+//! cannot show that a row is absent from the store, so each such lookup would decrypt a page from
+//! disk. Caching helps because the same key or a nearby key is usually looked up again soon.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -11,19 +11,20 @@ use parking_lot::Mutex;
 
 use crate::state::keys::StoreKeyRange;
 
-/// Maximum cached ranges per group, using about 100 KiB. This allows two ranges each for about 200
-/// frequently used entities.
+/// Maximum number of empty key ranges cached per Raft group. A full cache uses about 100 KiB. It
+/// has room for two ranges for each of about 200 frequently used entities, such as accounts.
 const MAX_ENTRIES: usize = 384;
 
-/// Key ranges known to be empty in the store.
+/// A cache of key ranges that are known to have no rows in the state store.
 ///
-/// The cache is cleared when the frozen memtable is dropped. Until then, any row committed into a
-/// cached range is also in that memtable.
+/// A checkpoint may write rows into a cached range. This is safe, because reads find those rows in
+/// the checkpoint's memtable first. The cache is cleared when that memtable is dropped.
 #[derive(Default)]
 pub(crate) struct NegativeCache(Mutex<BTreeMap<Bytes, Bytes>>);
 
 impl NegativeCache {
-    /// Returns `true` if the store is known to have no row at `key`.
+    /// Returns `true` if `key` is in a cached empty range, which means that the state store has no
+    /// row with this key.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.matches_gap(key, |end| key < end)
     }

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use super::{Memtable, negative_cache::NegativeCache};
 use crate::state::keys::Generation;
 
-/// A group's memtables and negative cache, in the order that reads consult them.
+/// The in-memory layers in front of a Raft group's stored rows. A read checks the active memtable,
+/// then the read-only memtable of a pending checkpoint, and then the cache of empty key ranges.
 pub(crate) struct MemtableSet {
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<Arc<FrozenMemtable>>,
@@ -18,20 +19,23 @@ pub(crate) struct MemtableSet {
     pub(crate) negative_cache: NegativeCache,
     pub(crate) generation: Generation,
     pub(crate) applied: Option<Bytes>,
-    /// The applied position of the rows in the store.
+    /// Position of the last Raft log entry whose changes have been written to the state store.
     pub(crate) durable_applied: Option<Bytes>,
-    /// Whether a snapshot is being written or installed, which prevents freezing.
+    /// Whether a snapshot is being written or installed. No new checkpoint can start during that
+    /// time.
     pub(crate) is_pinned: bool,
 }
 
 impl MemtableSet {
-    /// Drops the frozen memtable after a commit or snapshot install, and clears the negative cache.
+    /// Drops the read-only memtable of a pending checkpoint, after it was committed or a snapshot
+    /// replaced it. Also clears the cache of empty key ranges, because the store has changed.
     pub(crate) fn drop_frozen(&mut self) {
         (self.frozen, self.negative_cache) = (None, NegativeCache::default());
     }
 
-    /// Freezes the active memtable, or reclaims a frozen one whose checkpoint was abandoned.
-    /// Returns `None` while a checkpoint or snapshot is in progress.
+    /// Starts a checkpoint by making the active memtable read-only. If an earlier checkpoint was
+    /// dropped without a commit, returns its memtable again instead. Returns `None` while another
+    /// checkpoint or a snapshot is in progress.
     pub(crate) fn freeze(&mut self) -> Option<PendingCheckpoint> {
         if self.is_pinned {
             return None;
@@ -50,32 +54,36 @@ impl MemtableSet {
     }
 }
 
-/// An immutable memtable and the applied position that it corresponds to.
+/// A read-only memtable that is waiting to be written to disk, with the position of the last Raft
+/// log entry applied to it.
 #[derive(Debug)]
 pub(crate) struct FrozenMemtable {
     pub(crate) memtable: Memtable,
     pub(crate) applied: Option<Bytes>,
-    /// Whether a [`PendingCheckpoint`] currently exists for this memtable.
+    /// Whether a caller currently holds the [`PendingCheckpoint`] handle that allows writing this
+    /// memtable to disk. Only one such handle may exist at a time.
     pub(crate) is_claimed: AtomicBool,
 }
 
-/// Exclusive handle for committing a frozen memtable, returned by `GroupWriteGuard::freeze`.
+/// Exclusive handle for writing a read-only memtable to disk as a checkpoint.
+/// `GroupWriteGuard::freeze` returns it.
 ///
-/// If it is dropped without a commit, the memtable stays readable and the next freeze returns it
-/// again.
+/// If the handle is dropped without a commit, the memtable stays readable. The next call to
+/// `freeze` then returns a handle for the same memtable.
 #[derive(Debug)]
 pub struct PendingCheckpoint {
     pub(crate) inner: Arc<FrozenMemtable>,
 }
 
 impl PendingCheckpoint {
-    /// Claims the memtable for a checkpoint. Returns `None` if it is already claimed.
+    /// Returns the exclusive handle for writing `memtable` to disk, or `None` if another caller
+    /// already holds it.
     pub(crate) fn try_claim(memtable: &Arc<FrozenMemtable>) -> Option<Self> {
         let was_claimed = memtable.is_claimed.swap(true, Ordering::AcqRel);
         (!was_claimed).then(|| Self { inner: memtable.clone() })
     }
 
-    /// Returns the applied position of the frozen memtable.
+    /// Returns the position of the last Raft log entry that this checkpoint includes.
     pub fn applied(&self) -> Option<Bytes> {
         self.inner.applied.clone()
     }

@@ -27,27 +27,30 @@ use crate::{
     },
 };
 
-/// System key for the sequence number of the last commit that started. Each commit writes it first.
+/// The sled key that stores the sequence number of the last commit that started. Each commit writes
+/// this key before it changes any page in sled.
 pub(crate) const COMMIT_STARTED_KEY: [u8; 5] = [0, 0, 0, 0, 1];
-/// System key for the live bytes of each value file. It is deleted while unjournaled changes are
-/// applied.
+/// The sled key that stores how many bytes of each value file are still in use. The key is deleted
+/// while pages are changed without the journal, because a crash could then leave the counts wrong.
 const USAGE_KEY: [u8; 5] = [0, 0, 0, 0, 3];
-/// System key for the last finished commit's sequence number and group metadata digest. Each commit
-/// writes it last.
+/// The sled key that stores the sequence number of the last finished commit, and the checksum of
+/// all group metadata rows. Each commit writes this key after all of its other changes.
 const COMMIT_FINISHED_KEY: [u8; 5] = [0, 0, 0, 0, 2];
 
-/// The sled store's write state, which one commit uses at a time.
+/// The files and counters that the sled store needs to commit a batch. Only one commit at a time
+/// can use them.
 pub(crate) struct CommitState {
     pub(crate) journal: Journal,
     /// Handle to sled's database file, used to sync it explicitly.
     pub(crate) database: Box<dyn DiskFile>,
-    /// Sequence number of the last batch that is fully applied to sled and synced.
+    /// Sequence number of the last commit whose changes are completely written to sled and synced.
     pub(crate) sequence: u64,
-    /// Digest of all group metadata rows as of the last commit.
+    /// Checksum of the metadata rows of all Raft groups, as of the last commit.
     pub(crate) groups_digest: Digest,
-    /// End of sled's log at the last sync, as a log sequence number.
+    /// Position of the end of sled's internal log at the last sync, as a log sequence number.
     pub(crate) log_end: u64,
-    /// Log sequence number at which sled would start replaying after a restart.
+    /// Position in sled's internal log from which sled would replay after a restart, as a log
+    /// sequence number.
     pub(crate) replay_start: u64,
     /// Progress of re-encrypting rows that use older keys.
     pub(crate) reencryption: ReencryptPass,
@@ -57,11 +60,14 @@ pub(crate) struct CommitState {
 /// Progress of one re-encryption pass over all rows.
 #[derive(Debug, Default)]
 pub(crate) struct ReencryptPass {
-    /// Every row is known to use this key or a newer one.
+    /// Every stored row is known to be encrypted with the storage key that has this id, or with a
+    /// newer key.
     pub(super) min_key_id: u32,
-    /// The current pass re-encrypts rows that use a key older than this.
+    /// Rows whose storage key has a lower id than this are re-encrypted by the current pass over
+    /// all rows.
     pub(super) target_key_id: u32,
-    /// Key of the last page that the pass examined.
+    /// Key of the last page of rows that re-encryption has examined. The next step continues after
+    /// this page.
     pub(super) last_page_key: Option<Vec<u8>>,
 }
 
@@ -72,8 +78,8 @@ impl SledStore {
         changes: &[Change],
     ) -> Result<(), Error> {
         let sequence = writer.sequence + 1;
-        // Hold the encryptor until the pages are in sled and synced, so that their key is not
-        // destroyed.
+        // The encryptor prevents its storage key from being destroyed. Hold it until the new pages
+        // are written to sled and synced.
         let encryptor = self.keys.encryptor();
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
         page_writer.apply_changes(changes)?;
@@ -88,8 +94,9 @@ impl SledStore {
         self.sync_commit(writer, sequence)
     }
 
-    /// Writes pages to sled between the commit's start and finish markers. sled recovers a prefix
-    /// of its writes, so the markers reveal a partial commit.
+    /// Writes the changed pages of one commit to sled. A start marker is written before the pages,
+    /// and a finish marker after them. A crash loses only sled's most recent writes, so a start
+    /// marker without its finish marker reveals a partial commit.
     fn apply_to_index(
         &self,
         writer: &CommitState,
@@ -111,10 +118,11 @@ impl SledStore {
         })
     }
 
-    /// Writes pages to sled without the journal, which is safe if each page's rows are unchanged.
+    /// Writes pages to sled without writing the checkpoint journal first. This is safe only if each
+    /// page still contains the same rows, because a crash may persist only some of the pages.
     ///
-    /// The stored usage counts are deleted first, because a crash may persist only some of the
-    /// pages.
+    /// Such a crash would also make the stored counts of used bytes per value file wrong. The
+    /// counts are therefore deleted first and written again at the end.
     pub(crate) fn put_pages_unjournaled(
         &self,
         writer: &CommitState,
@@ -125,7 +133,8 @@ impl SledStore {
         self.put_usage(writer)
     }
 
-    /// Stores the value files' usage counts in sled, if they are known.
+    /// Saves in sled how many bytes of each value file are still in use. Does nothing if these
+    /// counts are unknown.
     fn put_usage(&self, writer: &CommitState) -> Result<(), Error> {
         match &writer.files.usage {
             Some(usage) => self.put_system(&USAGE_KEY, &usage.encode()),
@@ -133,10 +142,11 @@ impl SledStore {
         }
     }
 
-    /// Loads the value files' usage counts. Returns `None` if they must be recomputed.
+    /// Loads from sled how many bytes of each value file are still in use. Returns `None` if these
+    /// counts are missing and must be recomputed.
     fn load_usage(&self) -> Result<Option<FileUsage>, Error> {
         let Some(stored) = self.get_system(&USAGE_KEY)? else {
-            // Without any value files, the usage is known to be empty.
+            // No counts are stored. If there are no value files either, there is nothing to count.
             return Ok(self.value_log.is_empty().then(FileUsage::default));
         };
         let usage = FileUsage::decode(&stored)
@@ -147,7 +157,8 @@ impl SledStore {
         Ok(Some(usage))
     }
 
-    /// Returns a system value. These hold the store's own metadata and are never encrypted.
+    /// Returns the store's own metadata value at `key`, such as the format version. These values
+    /// are never encrypted.
     pub(crate) fn get_system(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(stored) = self.with_index(|db| db.system(key))? else { return Ok(None) };
         self.decode_value(key, &stored, &self.keys.view()).map(Some)
@@ -163,8 +174,8 @@ impl SledStore {
         Ok(())
     }
 
-    /// Reapplies the journaled batch if a crash interrupted it, and checks that sled has all
-    /// committed batches.
+    /// Recovers the store at startup. If a crash interrupted the last commit, applies its batch
+    /// again from the checkpoint journal. Also checks that sled contains all committed batches.
     pub(crate) fn recover(&self, entry: Option<JournalEntry>) -> Result<(), Error> {
         let started_sequence = self.started_sequence()?;
         let (finished_sequence, groups_digest) = self.finished_commit()?;
@@ -173,17 +184,19 @@ impl SledStore {
         (writer.sequence, writer.groups_digest) = (finished_sequence, groups_digest);
         match entry {
             Some(entry) if entry.sequence == finished_sequence + 1 => {
-                // The batch may be partly applied, so the stored usage counts cannot be trusted.
+                // Delete the stored counts of used bytes per value file. They may be wrong, because
+                // the crash may have left the batch partly applied.
                 self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
                 self.apply_to_index(writer, entry.sequence, &entry.groups_digest, &entry.changes)?;
                 writer.groups_digest = entry.groups_digest;
                 self.sync_commit(writer, entry.sequence)
             }
             Some(entry) if entry.sequence > finished_sequence => {
-                Err(self.corruption_error("committed rows are missing"))
+                Err(self.corruption_error("committed rows are missing from the state database"))
             }
-            _ if started_sequence != finished_sequence => Err(self
-                .corruption_error("a commit is partly applied and its journal entry is missing")),
+            _ if started_sequence != finished_sequence => Err(self.corruption_error(
+                "a commit is only partly applied, and its checkpoint journal entry is missing",
+            )),
             _ => {
                 writer.files.usage = self.load_usage()?;
                 Ok(())
@@ -193,9 +206,11 @@ impl SledStore {
 
     fn started_sequence(&self) -> Result<u64, Error> {
         let Some(row) = self.get_system(&COMMIT_STARTED_KEY)? else { return Ok(0) };
-        let bytes = row[..]
-            .try_into()
-            .map_err(|_| self.corruption_error("commit marker has an invalid length"))?;
+        let bytes = row[..].try_into().map_err(|_| {
+            self.corruption_error(
+                "the stored number of the last started commit has an invalid length",
+            )
+        })?;
         Ok(u64::from_be_bytes(bytes))
     }
 
@@ -204,7 +219,9 @@ impl SledStore {
             return Ok((0, Digest::default()));
         };
         if row.len() != 8 + Digest::BYTES {
-            return Err(self.corruption_error("commit marker has an invalid length"));
+            return Err(self.corruption_error(
+                "the stored record of the last finished commit has an invalid length",
+            ));
         }
         let sequence = row.get_u64();
         let mut groups_digest = [0; Digest::BYTES];

@@ -4,12 +4,14 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Default size of sled's page cache. It can be small because memtables hold recent rows, the state
-/// machine caches busy mailboxes, and the OS caches the files.
+/// Default size of sled's page cache. A small cache is enough, because other layers also cache
+/// data. Memtables hold recently changed rows, the state machine caches busy mailboxes, and the
+/// operating system caches the files.
 const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Default interval for sled's cleaner. At full load, sled writes about 100 MB of log in this time,
-/// mostly garbage. The cost on an idle node is not measurable.
+/// Default interval at which sled's background thread reclaims space in its file. At full load,
+/// sled writes about 100 MB in this time, and most of that quickly becomes obsolete. On an idle
+/// node, the thread's cost is too small to measure.
 const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configuration of the sled state store.
@@ -18,25 +20,31 @@ const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct SledConfig {
     /// Size of sled's page cache, in bytes.
     ///
-    /// Actual memory use is higher. With 1 GiB of rows, sled needs 60 MB outside the cache. It also
-    /// updates each of its 256 cache shards only every 64 accesses, so up to 16,384 extra pages
-    /// stay in memory. With 1 KiB rows and random reads, the total is about 150 MB for any setting
-    /// from 8 to 24 MiB.
-    pub cache_bytes: u64,
-    /// Maximum bytes of sled's log to replay at startup. `None` means 256 MiB or 25% of the file
-    /// size, whichever is larger.
+    /// sled uses more memory than this, for two reasons:
     ///
-    /// When the limit is reached, the database is reopened to save its page table. Row reads block
-    /// for about as long as the replay takes.
+    /// - With 1 GiB of rows, it needs 60 MB outside the cache.
+    /// - The cache has 256 partitions, and each is updated only every 64 accesses. Up to 16,384
+    ///   extra pages therefore stay in memory.
+    ///
+    /// With 1 KiB rows and random reads, the total is about 150 MB for any setting from 8 to 24
+    /// MiB.
+    pub cache_bytes: u64,
+    /// Maximum bytes of its internal log that sled has to replay at startup. `None` means 256 MiB
+    /// or 25% of the database file's size, whichever is larger.
+    ///
+    /// When the log reaches this limit, the store closes and reopens sled, so that later replays
+    /// start from that point. Reads of rows block during the reopen, for about as long as the
+    /// replay takes.
     #[serde(rename = "replay-bytes-max")]
     pub max_replay_bytes: Option<u64>,
     /// Whether to verify all rows against their digests at every startup, even if sled's log is
     /// complete.
     pub verify_rows: bool,
-    /// Interval at which sled's background thread compacts sparse segments and syncs the file.
+    /// Interval at which sled's background thread compacts the mostly unused segments of its file,
+    /// and syncs the file.
     ///
-    /// Without this, sled moves a page only when it replaces another, and the file grew 3 times as
-    /// large in tests.
+    /// Without this thread, sled compacts only as a side effect of replacing a page. In tests, the
+    /// file then grew 3 times as large.
     #[serde(rename = "clean-every")]
     pub flush_interval: Duration,
 }

@@ -1,5 +1,5 @@
-//! Decides whether startup can skip verifying all rows, and maintains the manifest that allows
-//! this.
+//! Decides whether the sled store can skip verifying all rows at startup. Also keeps the manifest
+//! up to date, which is the file that records sled's layout for this decision.
 
 use std::{fs::File, path::Path};
 
@@ -15,21 +15,25 @@ use crate::{Error, error::io_error, metrics, state::verify};
 /// Default limit on the sled log to replay at startup. Reading it takes about 0.2 s from the page
 /// cache or 0.5 s from disk.
 const DEFAULT_MAX_REPLAY_BYTES: u64 = 256 * 1024 * 1024;
-/// For large databases, the replay limit is the file size divided by this value. Reopening also
-/// clears free segments, which may take as long again.
+/// For large databases, the amount of sled's log to replay at startup is limited to the file size
+/// divided by this value. Reopening sled also clears the file's free segments, which may take as
+/// long as the replay itself.
 const REPLAY_FILE_SIZE_DIVISOR: u64 = 4;
 
-/// The state of a database before sled opens it and discards data that it considers torn.
+/// Facts about the database files that are collected before sled opens them. They cannot be
+/// collected later, because sled discards data that looks like an incomplete write.
 pub(crate) struct PreOpenCheck {
     manifest: SegmentManifest,
     log_end: u64,
 }
 
 impl PreOpenCheck {
-    /// Checks sled's log, and returns `None` if part of it may be missing.
+    /// Checks that sled's internal log is complete. Returns `None` if part of the log may be
+    /// missing.
     ///
-    /// In that case the manifest is invalidated first, because sled erases unreadable data and a
-    /// later startup would not notice the loss.
+    /// In that case, this also empties the manifest file, so that every startup verifies all rows
+    /// until a verification succeeds. Otherwise a later startup would not notice the loss, because
+    /// sled erases unreadable data.
     pub(crate) fn run_or_invalidate(dir: &Path) -> Result<Option<Self>, Error> {
         let check = Self::run(dir)?;
         if check.is_none() {
@@ -54,8 +58,9 @@ impl PreOpenCheck {
         }
     }
 
-    /// Returns `true` if sled replayed its whole log and recovered the manifest's commit or the one
-    /// after it.
+    /// Returns `true` if sled lost nothing while opening the database. sled must have replayed its
+    /// whole log. The recovered commit `sequence` must also be the commit recorded in the manifest
+    /// file, or the next one.
     pub(crate) fn matches_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
         let replayed_to = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
         let next = self.manifest.sequence + 1;
@@ -71,7 +76,8 @@ impl SledStore {
         sequence: u64,
     ) -> Result<(), Error> {
         self.with_index(|db| db.flush())?;
-        // Scan before syncing, so that the manifest describes only durable data.
+        // Scan sled's log before syncing the file. Everything that the scan finds is then durable
+        // by the time the manifest file records it.
         let scan = self.scan_log(writer.log_end)?;
         let result = writer.database.sync_data();
         result.map_err(|error| io_error("fdatasync", &self.path, error))?;
@@ -79,12 +85,14 @@ impl SledStore {
         self.write_manifest(scan.into_manifest(sequence))
     }
 
-    /// Rewrites the manifest after the database was opened or closed.
+    /// Scans sled's file and saves its current layout in the manifest file. Call this after sled
+    /// was opened or closed.
     pub(crate) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
         self.write_manifest(self.scan_log(0)?.into_manifest(sequence))
     }
 
-    /// Scans sled's log, resuming at `known_end`. Pass 0 if the previous end is unknown.
+    /// Scans sled's internal log to find its segments and its end. `known_end` is the end that an
+    /// earlier scan found, or 0 if unknown. The scan continues from there.
     fn scan_log(&self, known_end: u64) -> Result<LogScan, Error> {
         LogScan::scan_from(&self.file, known_end)
             .map_err(|error| io_error("read", &self.path, error))
@@ -92,20 +100,21 @@ impl SledStore {
 
     fn write_manifest(&self, manifest: SegmentManifest) -> Result<(), Error> {
         let file = self.manifest.lock();
-        // A failed or unverified store must not have a manifest, so that the next startup verifies
-        // all rows.
+        // Do not write the manifest file if the store has failed or is not verified yet. Without a
+        // manifest, the next startup verifies all rows.
         if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&manifest) }
     }
 
-    /// Invalidates the manifest so that the next startup verifies all rows.
+    /// Empties the manifest file that records sled's layout. Without it, the next startup verifies
+    /// all rows.
     pub(crate) fn invalidate_manifest(&self) {
         if let Err(error) = self.manifest.lock().invalidate() {
             tracing::error!(%error, "failed to invalidate state database manifest");
         }
     }
 
-    /// Reopens sled if a restart would replay too much of its log. Reopening saves sled's page
-    /// table.
+    /// Closes and reopens sled if a restart would have to replay too much of sled's internal log.
+    /// Reopening makes sled save its page table, and later replays start from that point.
     pub(crate) fn reopen_if_replay_too_long(&self, writer: &mut CommitState) -> Result<(), Error> {
         let max_bytes = self.config.max_replay_bytes;
         let max_bytes = max_bytes.unwrap_or_else(|| {

@@ -1,4 +1,5 @@
-//! Garbage collection of value files, which runs on the committing thread after each commit.
+//! Garbage collection of value files, which store pages of rows and large values outside sled. It
+//! runs after each commit, on the same thread.
 
 use super::{SledStore, commit::CommitState, page_reader::PageReader, page_writer::PageWriter};
 use crate::{
@@ -7,10 +8,11 @@ use crate::{
 };
 
 impl SledStore {
-    /// Deletes value files without live data, and compacts at most one other file.
+    /// Deletes the value files whose data is no longer used, and compacts at most one other value
+    /// file.
     ///
-    /// All commits are synced at this point, so crash recovery cannot restore a pointer into a
-    /// deleted file.
+    /// Deleting is safe because all commits are synced at this point. A crash therefore cannot
+    /// bring back an old pointer into a deleted file.
     pub(crate) fn collect_garbage(&self, writer: &mut CommitState) -> Result<(), Error> {
         if self.value_log.is_empty() {
             return Ok(());
@@ -31,8 +33,8 @@ impl SledStore {
         }
     }
 
-    /// Recomputes each value file's live bytes by scanning all pages. This is needed after a crash
-    /// during an update.
+    /// Scans all pages of rows to count how many bytes of each value file are still in use. This is
+    /// needed when a crash during an update has invalidated the stored counts.
     pub(crate) fn recompute_usage(&self) -> Result<FileUsage, Error> {
         let mut usage = FileUsage::default();
         let mut all_in_bounds = true;
@@ -60,8 +62,9 @@ impl SledStore {
         Ok(())
     }
 
-    /// Moves a file's live data to the active files, then deletes it. The database is synced first,
-    /// because a crash could otherwise restore the old pointers.
+    /// Copies the data that is still used from the value file `file_id` to the current value files,
+    /// then deletes the old file. sled is synced before the deletion, because a crash could
+    /// otherwise bring back pointers into the deleted file.
     fn compact_file(&self, writer: &mut CommitState, file_id: u32) -> Result<(), Error> {
         let keys = self.keys_in_file(file_id)?;
         let encryptor = self.keys.encryptor();

@@ -21,15 +21,17 @@ pub(crate) const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 /// Name of the sled tree that indexes pages. System values are in sled's default tree.
 const PAGES_TREE: &[u8] = b"pages";
 
-/// Number of epoch flushes per commit. The first three advance the epoch past the commit's own
-/// garbage, and each frees up to 8 bags of 64 objects.
+/// Number of times that each commit runs the garbage collector of `crossbeam-epoch`, which frees
+/// sled's memory. The commit's own garbage can be freed only after the first three runs. Each run
+/// frees up to 8 batches of 64 objects.
 const EPOCH_FLUSH_ROUNDS: usize = 16;
 
-/// A page's key and either the stored page or a pointer to it. The key is at most the page's first
-/// row key.
+/// An entry of the sled index for one page of rows: the page's key, and either the page itself or a
+/// pointer to it. The page's key is less than or equal to the key of its first row.
 pub(crate) type IndexEntry = (sled::IVec, sled::IVec);
 
-/// The sled trees that hold the page index and the store's system values.
+/// The two sled trees of the state store. One maps keys to pages of rows, and the other holds the
+/// store's own metadata.
 pub(crate) struct PageIndex {
     system: sled::Db,
     pages: sled::Tree,
@@ -53,12 +55,13 @@ impl PageIndex {
         })
     }
 
-    /// Returns the raw system value at `key`.
+    /// Returns the store's own metadata value at `key`, without verifying or decoding it.
     pub(crate) fn system(&self, key: &[u8]) -> sled::Result<Option<sled::IVec>> {
         self.system.get(key)
     }
 
-    /// Sets or removes a raw system value.
+    /// Sets the store's own metadata value at `key` to the already encoded bytes `stored`. `None`
+    /// removes the value.
     pub(crate) fn set_system(&self, key: &[u8], stored: Option<&[u8]>) -> sled::Result<()> {
         match stored {
             Some(stored) => self.system.insert(key, stored),
@@ -115,11 +118,11 @@ pub(crate) fn close_index(db: Option<PageIndex>) {
     }
 }
 
-/// Frees memory that sled's writes have replaced.
+/// Frees memory that sled no longer needs after a write.
 ///
-/// sled relies on `crossbeam-epoch`, which collects garbage only occasionally during reads and
-/// writes. Without this call, several buffers of [`SEGMENT_BYTES`] would stay allocated until the
-/// next commit. Memory that another thread has pinned is freed later.
+/// sled frees memory through `crossbeam-epoch`, which collects garbage only occasionally during
+/// reads and writes. Without this call, several buffers of [`SEGMENT_BYTES`] would stay allocated
+/// until the next commit. Memory that another thread may still be reading is freed later.
 fn reclaim_epoch_garbage() {
     for _ in 0..EPOCH_FLUSH_ROUNDS {
         sled::pin().flush();
@@ -138,7 +141,8 @@ mod tests {
 
     use super::*;
 
-    /// Retry limit, since other tests' threads may pin the epoch for a few milliseconds.
+    /// Maximum number of flushes that the test waits for the memory to be freed. Threads of other
+    /// tests can delay garbage collection in `crossbeam-epoch` for a few milliseconds.
     const MAX_ATTEMPTS: usize = 10_000;
 
     #[test]
@@ -147,8 +151,9 @@ mod tests {
         let db = PageIndex::open(dir.path(), &SledConfig::default()).unwrap();
         let is_freed = Arc::new(AtomicBool::new(false));
         let freed = Arc::clone(&is_freed);
-        // Simulate a replaced buffer. It stays in this thread's local bag until the bag has 64
-        // objects or is flushed.
+        // Schedule a callback in the same way that sled schedules freeing an old buffer.
+        // `crossbeam-epoch` keeps it in a thread-local list until the list has 64 objects or is
+        // flushed.
         sled::pin().defer(move || freed.store(true, Ordering::SeqCst));
         assert!(!is_freed.load(Ordering::SeqCst));
         let attempts = (0..MAX_ATTEMPTS).take_while(|_| {

@@ -37,7 +37,7 @@ const SEGMENT_HEADER_BYTES: usize = 20;
 const MAX_MESSAGE_HEADER_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 
-/// sled's message kinds.
+/// This constant and the following ones are the type codes of the messages in sled's internal log.
 const CORRUPTED: u8 = 0;
 const CANCELED: u8 = 1;
 const CAP: u8 = 2;
@@ -53,22 +53,26 @@ const READ_CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of segments scanned in parallel. More threads would only compete for the disk.
 const MAX_THREADS: usize = 4;
 
-/// The segment slots in sled's file and the end of its log.
+/// Result of scanning sled's database file: which segment each part of the file holds, and where
+/// sled's internal log ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LogScan {
     pub(crate) slots: Vec<SegmentSlot>,
-    /// Log sequence number just past sled's last message.
+    /// Position of the end of sled's internal log, as the log sequence number just past its last
+    /// message.
     pub(crate) end: u64,
 }
 
 impl LogScan {
-    /// Reads all segment headers, and scans the last segment to find the end of the log.
+    /// Reads all segment headers in sled's database file, and scans the newest segment to find the
+    /// end of sled's internal log.
     pub(crate) fn scan(file: &File) -> io::Result<Self> {
         Self::scan_from(file, 0)
     }
 
-    /// Scans the file like `scan`, but resumes at `known_end` and reads little past the end of the
-    /// log.
+    /// Scans sled's database file for its segments and the end of its log. The search for the end
+    /// continues from `known_end`, which an earlier scan found, and stops reading shortly after the
+    /// last message.
     pub(crate) fn scan_from(file: &File, known_end: u64) -> io::Result<Self> {
         let slots = slots(file)?;
         let end = match last_segment(&slots) {
@@ -78,13 +82,14 @@ impl LogScan {
         Ok(Self { slots, end })
     }
 
-    /// Returns the manifest that records this scan for the commit `sequence`.
+    /// Converts this scan into a manifest, which records the layout of sled's file as of the commit
+    /// with the number `sequence`.
     pub(crate) fn into_manifest(self, sequence: u64) -> SegmentManifest {
         SegmentManifest { sequence, log_end: self.end, slots: self.slots }
     }
 
-    /// Returns `true` if the file is consistent with `manifest` and sled's log has no gap after
-    /// `replay_start_lsn`.
+    /// Returns `true` if sled's file has lost no data. The file must be consistent with the layout
+    /// saved in `manifest`, and sled's log must have no gap after the position `replay_start_lsn`.
     pub(crate) fn is_intact(
         &self,
         file: &File,
@@ -131,8 +136,8 @@ impl LogScan {
         Ok(is_intact.into_inner())
     }
 
-    /// Returns `true` if each slot holds the recorded segment or a newer one, and no newer segment
-    /// is missing.
+    /// Compares sled's file with the layout saved in `manifest`. Returns `true` if every segment is
+    /// either unchanged or was written later, and none of the later segments is missing.
     fn is_consistent_with(&self, manifest: &SegmentManifest, replay_start_lsn: u64) -> bool {
         let recorded = manifest.slots.iter().filter_map(|slot| match slot {
             SegmentSlot::Lsn(lsn) => Some(*lsn),
@@ -148,8 +153,9 @@ impl LogScan {
         });
         let newer_count = self.slots.iter().filter(|slot| is_newer(slot)).count() as u64;
         let last_lsn = last_segment(&self.slots).map_or(0, |(_, lsn)| lsn);
-        // sled truncates free segments from the file. Segments that it does not replay may be
-        // missing, since reading a page from one fails with an error.
+        // The file may be shorter than recorded, because sled truncates free segments. Accept
+        // missing segments only if sled does not replay them. If such a segment is still needed,
+        // reading from it fails with an error, so the loss is detected.
         let truncated = manifest.slots.get(self.slots.len()..).unwrap_or_default();
         let can_be_freed = |slot: &SegmentSlot| !matches!(slot, SegmentSlot::Lsn(lsn) if *lsn + SEGMENT_BYTES_U64 > replay_start_lsn);
         all_expected
@@ -160,12 +166,14 @@ impl LogScan {
     }
 }
 
-/// Returns `true` for a blank slot past the manifest's recorded end of the file.
+/// Returns `true` if this segment-sized part of sled's file is only preallocated space. Such a part
+/// is blank and lies beyond the file size recorded in `manifest`.
 fn is_preallocated(index: usize, slot: &SegmentSlot, manifest: &SegmentManifest) -> bool {
     index >= manifest.slots.len() && *slot == SegmentSlot::Blank
 }
 
-/// Returns the slot index and log sequence number of the newest segment.
+/// Finds the newest segment in sled's file. Returns its index in `slots` and the log sequence
+/// number at which it starts.
 fn last_segment(slots: &[SegmentSlot]) -> Option<(usize, u64)> {
     let lsns = slots.iter().enumerate().filter_map(|(index, slot)| match slot {
         SegmentSlot::Lsn(lsn) => Some((index, *lsn)),
@@ -174,8 +182,9 @@ fn last_segment(slots: &[SegmentSlot]) -> Option<(usize, u64)> {
     lsns.max_by_key(|(_, lsn)| *lsn)
 }
 
-/// Returns the log sequence number covered by sled's newest saved page table, or 0 if there is
-/// none. Replay starts there.
+/// Returns the position from which sled replays its internal log at startup. This is the log
+/// sequence number of sled's newest `snap.*` file (its saved page table), or 0 if there is no such
+/// file.
 pub(crate) fn replay_start(dir: &Path) -> io::Result<u64> {
     let mut start = 0;
     for entry in fs::read_dir(dir)? {
@@ -222,7 +231,8 @@ fn find_segment_end(file: &File, (index, lsn): (usize, u64), known_end: u64) -> 
         let read_len = bytes.min(SEGMENT_BYTES - offset);
         let content = read_up_to(file, index as u64 * SEGMENT_BYTES_U64 + offset as u64, read_len)?;
         let (parsed_end, stop) = scan_messages(&content, offset, lsn);
-        // An incomplete message is final if the segment or file ends here.
+        // If the last message is incomplete, normally read more data. If the segment or the file
+        // ends here, there is no more data, so stop.
         let is_at_end = content.len() < read_len || offset + read_len == SEGMENT_BYTES;
         if stop != StopReason::Incomplete || is_at_end {
             return Ok(parsed_end);
@@ -261,14 +271,16 @@ fn scan_segment(content: &[u8], lsn: u64) -> (usize, bool) {
     (end, stop == StopReason::SegmentFull)
 }
 
-/// Reason why a scan of sled's messages stopped.
+/// Reason why a scan of the messages in a segment of sled's internal log stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
     /// The segment is full.
     SegmentFull,
-    /// No valid message starts at the current offset.
+    /// The scan reached the end of sled's log, because no valid message starts at the current
+    /// offset.
     EndOfLog,
-    /// The next message may extend past the bytes that were read.
+    /// The scan needs more data, because the next message of sled's log may extend past the bytes
+    /// that were read.
     Incomplete,
 }
 
@@ -381,8 +393,8 @@ mod tests {
     }
 
     fn commit(store: &SledStore, fill: u8) {
-        // Add padding, because filling a segment would otherwise take hundreds of thousands of
-        // rows.
+        // Write large dummy values to fill sled's segments quickly. With normal rows alone, filling
+        // one segment would take hundreds of thousands of rows.
         for padding in 0..PADDINGS {
             store.put_system(&[9, padding], &[fill; PADDING_BYTES]).unwrap();
         }
@@ -402,8 +414,8 @@ mod tests {
         }
     }
 
-    /// Returns a copy of a database taken during its second run, as a killed process would leave
-    /// it.
+    /// Creates a database as a killed process would leave it. The database is opened and written
+    /// twice, and its files are copied while it is open the second time.
     fn killed() -> (TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let live = dir.path().join("live");
@@ -476,7 +488,9 @@ mod tests {
         assert!(open(&state).0.did_full_verification());
     }
 
-    /// sled erases unreadable data, so a later startup could not detect the corruption on its own.
+    /// Checks that a startup verifies all rows if the previous startup found corruption but stopped
+    /// before verifying them. sled erases unreadable data, so the later startup cannot find that
+    /// corruption itself.
     #[test]
     fn interrupted_verification_is_repeated_on_next_open() {
         let (_dir, killed) = killed();
@@ -486,7 +500,8 @@ mod tests {
         assert!(PreOpenCheck::run_or_invalidate(&killed).unwrap().is_none());
         let config =
             SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
-        // Simulate a startup that stops before verifying the rows.
+        // Open and close the store without verifying its rows, to simulate a startup that is
+        // interrupted.
         drop(SledStore::open_unverified(&killed, &config, &Keyring::unencrypted()));
         let (store, _) = open(&killed);
         assert!(store.did_full_verification());
@@ -551,7 +566,8 @@ mod tests {
         };
         for round in 0..200 {
             let (from, bytes) = segments[next_below(segments.len())];
-            // Corrupt only the used part of the segment, because the rest is leftover data.
+            // Pick an offset within the part of sled's segment that holds messages. The rest is
+            // unused old data, so corruption there is harmless.
             let at = from + next_below(bytes) as u64;
             let mut before =
                 vec![
@@ -589,8 +605,8 @@ mod tests {
         let mut differing = 0;
         for (at, (old, new)) in old.chunks(SEGMENT_BYTES).zip(new.chunks(SEGMENT_BYTES)).enumerate()
         {
-            // Skip segments whose old contents are a prefix of the new ones, since nothing in them
-            // is stale.
+            // Skip a segment that is unchanged or has only grown. Restoring its old contents would
+            // not overwrite anything with outdated data.
             if new.starts_with(old) {
                 continue;
             }

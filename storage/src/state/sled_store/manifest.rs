@@ -1,14 +1,15 @@
-//! The manifest, which records sled's segment layout as of the last commit.
+//! The manifest: a file that records the layout of sled's database file as of the last commit.
 //!
-//! It only lets startup skip verifying all rows. If it is missing, torn or stale, startup is slower
-//! but no data is lost.
+//! Its only purpose is to let startup skip verifying all rows. If the manifest is missing,
+//! incomplete or outdated, startup is slower but no data is lost.
 //!
-//! Layout of `segments.record`, with big-endian integers:
+//! Format of the file `segments.record`, with big-endian integers:
 //!
 //! - Magic `HELIOSEG` and version (`u32`, 1).
-//! - Sequence number of the last commit (`u64`) and log sequence number (LSN) of the log's end
-//!   (`u64`).
-//! - Slot count (`u32`), then each slot's segment LSN (`u64`, or `u64::MAX` if empty).
+//! - Sequence number of the last commit (`u64`).
+//! - Log sequence number (LSN) of the end of sled's internal log (`u64`).
+//! - Number of segment-sized slots in sled's file (`u32`), then the LSN of the segment in each slot
+//!   (`u64`, or `u64::MAX` if empty).
 //! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer manifest.
 
 use std::{
@@ -29,23 +30,27 @@ const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 4;
 const CRC_BYTES: usize = 4;
 const NO_SEGMENT: u64 = u64::MAX;
 
-/// Contents of one segment-sized slot in sled's file.
+/// sled divides its database file into equal slots that each hold one log segment. This describes
+/// the contents of one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentSlot {
-    /// The header is all zeros because sled preallocated or cleared the slot.
+    /// This part of sled's file holds no segment. Its header is all zeros, because sled
+    /// preallocated or cleared it.
     Blank,
-    /// A segment that starts at this log sequence number.
+    /// This part of sled's file holds the log segment that starts at the given log sequence number.
     Lsn(u64),
     /// The slot has an invalid segment header.
     Corrupt,
 }
 
-/// sled's segment layout and log end as of the last commit.
+/// Records which segments sled's database file contained after the last commit, and where sled's
+/// internal log ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SegmentManifest {
     /// Sequence number of the last commit.
     pub(crate) sequence: u64,
-    /// Log sequence number just past sled's last message.
+    /// Position of the end of sled's internal log, as the log sequence number just past its last
+    /// message.
     pub(crate) log_end: u64,
     pub(crate) slots: Vec<SegmentSlot>,
 }
@@ -121,7 +126,8 @@ impl ManifestFile {
         self.file.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))
     }
 
-    /// Empties the manifest so that the next startup verifies all rows.
+    /// Empties the manifest file. Without a valid manifest, the next startup verifies all rows of
+    /// the state database.
     pub(crate) fn invalidate(&self) -> Result<(), Error> {
         let result = self.file.set_len(0).and_then(|()| self.file.sync_data());
         result.map_err(|error| io_error("truncate", &self.path, error))

@@ -75,8 +75,8 @@ pub struct SledStore {
     pub(super) writer: Mutex<CommitState>,
     /// The first error, after which the store rejects writes.
     first_error: Mutex<Option<Error>>,
-    /// Whether startup verification has passed. Corruption found after that marks the store as
-    /// failed.
+    /// Whether the store has passed its checks at startup and is in normal use. From then on, any
+    /// corruption that is found marks the store as failed.
     is_serving: AtomicBool,
     did_full_verification: bool,
 }
@@ -234,7 +234,8 @@ impl SledStore {
         self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
     }
 
-    /// Verifies and decrypts a stored value. `keys` is a key view taken before the value was read.
+    /// Verifies and decrypts a stored value. `keys` must be the set of storage keys from before the
+    /// value was read, so that it includes a key that was destroyed in the meantime.
     pub(super) fn decode_value(
         &self,
         key: &[u8],
@@ -242,7 +243,8 @@ impl SledStore {
         keys: &KeyView,
     ) -> Result<Bytes, Error> {
         let result = match decode_value(key, stored, keys) {
-            // The value may use a key that was generated after `keys` was captured.
+            // Retry with the latest storage keys, because the value may use a key that was
+            // generated after the caller obtained `keys`.
             Err(ValueDecodeError::KeyMissing) => decode_value(key, stored, &self.keys.view()),
             result => result,
         };
@@ -257,8 +259,9 @@ impl SledStore {
         })
     }
 
-    /// Closes and reopens sled, which saves its page table and shortens the next log replay. Calls
-    /// `while_closed` while nothing writes to the files.
+    /// Closes and reopens sled. This makes sled save its page table, so the next startup has less
+    /// of sled's log to replay. Calls `while_closed` between the two steps, when nothing writes to
+    /// the files.
     pub(super) fn reopen(
         &self,
         while_closed: impl FnOnce() -> Result<(), Error>,
@@ -323,7 +326,8 @@ impl StateStore for SledStore {
             }
             self.commit_batch(&mut writer, &changes)
                 .inspect_err(|error| self.enter_fail_safe(error))?;
-            // The batch is already durable, so a maintenance failure does not fail this commit.
+            // If reopening sled or collecting garbage fails, reject later writes but report success
+            // for this commit, because its batch is already durable.
             let maintenance = self
                 .reopen_if_replay_too_long(&mut writer)
                 .and_then(|()| self.collect_garbage(&mut writer));
@@ -383,7 +387,8 @@ impl SledStore {
         page_writer.finish().unwrap()
     }
 
-    /// Changes a row without updating the digests, to simulate a stale page.
+    /// Changes a row without updating the checksums over all rows. Tests use this to simulate an
+    /// outdated page on disk.
     pub(super) fn overwrite(&self, key: &[u8], value: Option<&[u8]>) {
         let value = value.map(Bytes::copy_from_slice);
         let pages = self.build_pages(&[(Bytes::copy_from_slice(key), value)]);
@@ -551,8 +556,8 @@ mod tests {
 
     #[test]
     fn journal_sync_failure_enters_fail_safe() {
-        // The batch reached the page cache, so it may or may not survive a restart. In this test it
-        // does.
+        // When the journal sync fails, the batch is already in the page cache, so it may or may not
+        // survive a restart. This test loses no cached data, so the batch survives.
         let fail = |faults: &Faults| faults.journal_sync.store(EIO, Ordering::SeqCst);
         assert_commit_enters_fail_safe(fail, "fdatasync", true);
     }
@@ -577,8 +582,8 @@ mod tests {
         assert_commit_enters_fail_safe(fail, "fdatasync", false);
     }
 
-    /// Returns a batch that fills several pages, and a second batch that changes each of those
-    /// pages.
+    /// Returns two batches of row changes. The first fills several pages of rows, and the second
+    /// changes each of those pages.
     fn two_commits() -> (Vec<Change>, Vec<Change>) {
         let value = "1".repeat(200);
         let first = (0..80).map(|row| put(&format!("k{row:02}"), &value)).collect();
@@ -590,8 +595,9 @@ mod tests {
         (first, (0..80).step_by(7).map(change).collect())
     }
 
-    /// Interrupts a commit after its journal write and `applied` page updates. Returns the
-    /// directory and the commit's page count.
+    /// Simulates a crash during a commit, after the journal is written and the first `applied`
+    /// pages are updated in sled. Returns the database directory and the total number of pages in
+    /// the commit.
     fn interrupt_commit(applied: usize) -> (TempDir, usize) {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
@@ -746,8 +752,8 @@ mod tests {
 
     #[test]
     fn externally_modified_page_is_reported_as_corruption() {
-        // The cases are another key's page, garbage bytes, and a validly encoded value that is not
-        // a page.
+        // Replace a stored page with one of three invalid values: the page of another key, garbage
+        // bytes, or a value with a valid checksum that is not a page.
         for case in 0..3 {
             let dir = tempfile::tempdir().unwrap();
             let (store, _) = open(&dir);
@@ -762,7 +768,8 @@ mod tests {
             assert!(matches!(store.get(&second.0), Err(Error::Corruption { .. })), "case {case}");
             assert!(matches!(store.scan(b"a", b"z", 99), Err(Error::Corruption { .. })));
             assert!(store.get(b"k00").unwrap().is_some());
-            // The store now rejects writes until it is reopened and rebuilt.
+            // Check that the store rejects writes after it has found the corruption. It must be
+            // reopened and rebuilt first.
             assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
             assert!(matches!(store.commit(vec![put("d", "1")]), Err(Error::FailSafe)));
         }
@@ -835,7 +842,8 @@ mod tests {
     fn small_writes_do_not_rewrite_adjacent_large_values() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
-        // This mimics a shard, whose large deduplication rows sort right after its expiry index.
+        // Mimic the key layout of a shard: small rows that change often (its expiry index) come
+        // directly before large rows (its deduplication data).
         let part =
             |part: u32| (Bytes::from(format!("b {part}")), Some(Bytes::from(vec![1; 50_000])));
         store.commit((0..7).map(part).collect()).unwrap();
@@ -848,8 +856,8 @@ mod tests {
                 store.commit((0..10).map(row).collect()).unwrap();
             }
         });
-        // The 40 commits write 400 rows of 40 bytes, plus two system rows each. This took 14 MB
-        // when large values were stored inline.
+        // The 40 commits write 400 rows of 40 bytes, plus two metadata rows per commit. If the
+        // large values were stored in sled next to these rows, sled would write about 14 MB.
         assert!(bytes < 1_000_000, "{bytes} bytes");
     }
 }

@@ -28,7 +28,7 @@ pub(crate) const VERSION_KEY: [u8; 4] = [0; 4];
 pub(crate) const VERSION: u32 = 10;
 /// Format version of a store without encryption.
 pub(crate) const VERSION_UNENCRYPTED: u32 = 9;
-/// Encrypted format versions from before pages were introduced.
+/// Old format versions of encrypted databases, from before rows were grouped into pages.
 const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
 
 impl SledStore {
@@ -52,7 +52,8 @@ impl SledStore {
             }
             VERSION => Ok(()),
             VERSION_UNENCRYPTED if !has_keys => Ok(()),
-            // Mark the database as encrypted, because from now on it cannot be read without keys.
+            // The database is unencrypted but now has storage keys. Change its format version to
+            // the encrypted one, because new data will be unreadable without the keys.
             VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
             // Older formats are never migrated, because the database can be rebuilt from snapshots
             // and the log.
@@ -113,10 +114,11 @@ pub(crate) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
     lock(&file).map_err(|error| io_error("lock", &path, error.into()))
 }
 
-/// Quarantines `dir` by renaming it with the suffix `.damaged-1` or `.damaged-2`, and recreates it
-/// empty.
+/// Renames the unreadable database directory `dir` with the suffix `.damaged-1` or `.damaged-2`,
+/// and creates an empty directory in its place.
 ///
-/// If both exist, only the second is overwritten, because the first shows the original problem.
+/// If both names are taken, `.damaged-2` is overwritten. `.damaged-1` is always kept, because it
+/// shows the original problem.
 pub(crate) fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
     let quarantine_path = |number: u32| {
         let mut name = dir.file_name().unwrap_or_default().to_owned();

@@ -24,13 +24,15 @@ pub(crate) const VALUE_MISSING: &str = "a value file is missing or truncated";
 
 /// A decoded page and its index entry.
 pub(crate) struct LoadedPage {
-    /// The page's entry in the sled index.
+    /// The key and value that sled stores for this page of rows. The value is either the encoded
+    /// page or a pointer to it.
     pub(crate) entry: IndexEntry,
     pub(crate) page: Page,
 }
 
 impl LoadedPage {
-    /// Returns the page's index key, which is less than or equal to all of its row keys.
+    /// Returns the key under which sled stores this page. It is less than or equal to the key of
+    /// every row in the page.
     pub(crate) fn key(&self) -> &[u8] {
         &self.entry.0
     }
@@ -66,8 +68,8 @@ impl<'a> PageReader<'a> {
     /// Returns the value stored at `key`, if any.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..MAX_READ_ATTEMPTS {
-            // Skip the index when possible: sled copies a leaf for each lookup, and a checkpoint
-            // looks up every row it changes.
+            // Reuse the cached page if it covers `key`, instead of searching sled. Each search
+            // copies a sled tree node, and a checkpoint looks up every row that it changes.
             if !self.cached.as_ref().is_some_and(|loaded| loaded.page.spans(key)) {
                 self.page_at(key)?;
             }
@@ -81,7 +83,8 @@ impl<'a> PageReader<'a> {
         Err(self.store.corruption_error(VALUE_MISSING))
     }
 
-    /// Returns the value at `key`, or the empty range between its neighbors in the page.
+    /// Returns the value at `key`. If the row does not exist, returns the empty key range between
+    /// the neighboring rows in the same page.
     pub(crate) fn lookup(&mut self, key: &[u8]) -> Result<Lookup, Error> {
         if let Some(value) = self.get(key)? {
             return Ok(Lookup::Found(value));
@@ -105,7 +108,8 @@ impl<'a> PageReader<'a> {
             }
             let value = match reader.value(key, entry)? {
                 Some(value) => Some(value),
-                // The value was moved or deleted concurrently, so look it up again.
+                // A concurrent commit moved or deleted the row's value after its page was read, so
+                // look up the row again.
                 None => Self::new(reader.store).get(key)?,
             };
             rows.extend(value.map(|value| (Bytes::copy_from_slice(key), value)));
@@ -152,8 +156,8 @@ impl<'a> PageReader<'a> {
                 }
                 last_visited = Some(key);
             }
-            // If the page was split after it was read, the next page repeats some of its rows. Skip
-            // those.
+            // Continue after the last visited key. If a concurrent commit split this page, the next
+            // page repeats some of the rows that were just visited.
             if let Some(last_visited) = last_visited {
                 from = [last_visited, &[0]].concat();
             }
@@ -167,13 +171,15 @@ impl<'a> PageReader<'a> {
         self.load_with_retry(|store| store.with_index(|db| db.page_at(key)))
     }
 
-    /// Returns ownership of the page that would contain `key`, if any.
+    /// Loads the page of rows whose key range covers `key`, if any. Removes the page from this
+    /// reader's cache and returns it.
     pub(crate) fn take_page_at(&mut self, key: &[u8]) -> Result<Option<LoadedPage>, Error> {
         self.page_at(key)?;
         Ok(self.cached.take())
     }
 
-    /// Returns the page after the one at `key`, or the first page if `key` is `None`.
+    /// Returns the page of rows that follows the page stored under `key`. Returns the first page if
+    /// `key` is `None`.
     pub(crate) fn page_after(&mut self, key: Option<&[u8]>) -> Result<Option<&LoadedPage>, Error> {
         self.load_with_retry(|store| store.with_index(|db| db.page_after(key)))
     }
@@ -206,7 +212,8 @@ impl<'a> PageReader<'a> {
         Ok(Some(LoadedPage { entry, page }))
     }
 
-    /// Returns a row's value, or `None` if it was moved concurrently.
+    /// Returns a row's value, reading it from its value file if it is not stored in the page.
+    /// Returns `None` if a concurrent commit has deleted that file.
     fn value(&self, key: &[u8], entry: PageValue<'_>) -> Result<Option<Bytes>, Error> {
         match entry {
             PageValue::Inline(value) => Ok(Some(Bytes::copy_from_slice(value))),

@@ -1,7 +1,9 @@
-//! Writes a batch of row changes as pages and external large values.
+//! Writes a batch of row changes to disk. Rows are grouped into pages, and large values are stored
+//! outside their page.
 //!
-//! A page is rewritten whenever one of its rows changes, while a large value lives as long as its
-//! row. They use separate value files, so that reclaiming dead pages does not require moving
+//! Pages and large values go to separate files, because they have different lifetimes. A page is
+//! rewritten whenever one of its rows changes, while a large value lives as long as its row.
+//! Reclaiming the space of old pages therefore does not require copying large values such as
 //! messages.
 
 use std::sync::Arc;
@@ -23,12 +25,13 @@ use crate::{
     },
 };
 
-/// A key and its new page value, or `None` to delete the row.
+/// A change to one row: its key and its new value in the form that a page stores. `None` deletes
+/// the row.
 pub(crate) type RowChange<'a> = (&'a [u8], Option<PageValue<'a>>);
 
 /// The value file writers, which one commit uses at a time.
 pub(crate) struct ValueLogWriters {
-    /// Writer for large values.
+    /// Writer for row values that are too large to be stored inside a page of rows.
     pub(crate) values: ValueLogWriter,
     pub(crate) pages: ValueLogWriter,
     /// Live bytes per value file, or `None` if they have not been counted yet.
@@ -59,8 +62,8 @@ impl ValueLogWriters {
     }
 }
 
-/// Collects the page changes for one commit. An error leaves the usage counts wrong, so the store
-/// must then be marked as failed.
+/// Writes the changed pages of rows for one commit. After an error, the counts of used bytes per
+/// value file are wrong, so the caller must mark the store as failed.
 pub(crate) struct PageWriter<'a> {
     store: &'a SledStore,
     files: &'a mut ValueLogWriters,
@@ -83,7 +86,8 @@ impl<'a> PageWriter<'a> {
         Self { store, files, encryptor, changes: Vec::new() }
     }
 
-    /// Syncs the value files and returns the changes to apply to the sled index.
+    /// Syncs the newly written pages and values to disk. Returns the changes that the caller must
+    /// apply to sled so that it points to the new pages.
     pub(crate) fn finish(self) -> Result<Vec<Change>, Error> {
         self.files.values.sync()?;
         self.files.pages.sync()?;
@@ -128,7 +132,8 @@ impl<'a> PageWriter<'a> {
         Ok(PageValue::External(pointer))
     }
 
-    /// Applies row changes to one page, splitting it if it becomes too large.
+    /// Applies row changes to one page of rows. Splits the page if it becomes too large, and
+    /// deletes it if it becomes empty.
     fn update_page(
         &mut self,
         existing: Option<&LoadedPage>,
@@ -141,8 +146,8 @@ impl<'a> PageWriter<'a> {
             return Ok(());
         }
         let pages = page::split(&rows);
-        // Write the pages in reverse order. The old first page keeps all rows until it is replaced,
-        // so readers never miss one.
+        // Write the parts of a split page from last to first. The old page keeps all of its rows
+        // until the first part replaces it, so concurrent readers never miss a row.
         for rows in pages[1..].iter().rev() {
             self.write_page(rows[0].0, rows)?;
         }
@@ -207,8 +212,8 @@ impl<'a> PageWriter<'a> {
         Ok(stats)
     }
 
-    /// Rewrites a page without splitting it, so that the update is a single, independent index
-    /// change.
+    /// Rewrites a page of rows without splitting it. The update then changes a single key in sled,
+    /// so it does not depend on any other write.
     pub(crate) fn rewrite(
         &mut self,
         existing: &LoadedPage,
@@ -218,7 +223,8 @@ impl<'a> PageWriter<'a> {
         self.write_page(existing.key(), &rows)
     }
 
-    /// Merges changes into a page's rows, and marks the old page and replaced large values as dead.
+    /// Returns the page's rows with `changes` applied. Also records that the old page and any
+    /// replaced large values no longer use space in their value files.
     fn merge_rows<'b>(
         &mut self,
         existing: Option<&'b LoadedPage>,

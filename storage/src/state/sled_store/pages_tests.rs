@@ -34,7 +34,7 @@ fn count_pages(store: &SledStore) -> usize {
     count
 }
 
-/// Sets or deletes every `step`-th row in a range.
+/// A test operation that sets or deletes every `step`-th row in a range of row numbers.
 #[derive(Clone, Debug)]
 struct RangeUpdate {
     from: u32,
@@ -115,7 +115,8 @@ fn small_rows_share_pages_and_empty_pages_are_removed() {
     }
     let count = count_pages(&store);
     assert!((20..60).contains(&count), "{count} pages");
-    // Delete every other row of each page, then the remaining rows.
+    // Deleting every second row must keep all pages. Deleting the remaining rows must then remove
+    // all pages.
     store.commit(RangeUpdate { step: 2, ..all(None) }.changes()).unwrap();
     assert_eq!(count_pages(&store), count);
     store.commit(all(None).changes()).unwrap();

@@ -56,7 +56,8 @@ struct PowerLossSim {
     dir: PathBuf,
     /// The files as of their last sync.
     synced: BTreeMap<String, Vec<u8>>,
-    /// Number of syncs that succeed before the power loss interrupts the next one.
+    /// Number of syncs that will still succeed. The simulated power loss happens during the sync
+    /// after them.
     syncs_left: u64,
     unsynced: UnsyncedData,
     rng: TestRng,
@@ -79,8 +80,9 @@ impl PowerLossSim {
             self.crash_image = Some(files.map(|(content, name)| (name, content)).collect());
             return;
         }
-        // Copying large files is slow, so record only the last syncs before the power loss. Value
-        // files are append-only, so every sync of them matters.
+        // Save a copy of the file as its synced contents. Copying the large files is slow, so do
+        // that only for the last syncs before the power loss. Always copy value files, because each
+        // sync of one may be its last.
         if self.syncs_left <= MAX_SYNCS_PER_COMMIT || !SYNCED_FILES.contains(&name) {
             let content = self.read(name);
             self.synced.insert(name.to_owned(), content);
@@ -192,8 +194,8 @@ fn apply(rows: &mut RowMap, batch: &[Change]) {
     }
 }
 
-/// Commits until the simulated power loss. Returns the directory, and the expected rows without and
-/// with the interrupted commit.
+/// Commits random batches until a simulated power loss. Returns the database directory and the two
+/// valid sets of rows: without the interrupted commit, and with it.
 fn run_until_power_loss(
     seed: u64,
     unsynced: UnsyncedData,
@@ -202,8 +204,8 @@ fn run_until_power_loss(
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     let mut rng = TestRng(seed);
-    // Effectively disable background flushes, so that the files do not change while the test copies
-    // them.
+    // Set a very long flush interval, so that sled's background thread does not change the files
+    // while the test copies them.
     let config = SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
     let (mut store, _) = SledStore::open(&state, config).unwrap();
     let read = |name: &str| fs::read(state.join(name)).unwrap();
@@ -295,8 +297,8 @@ fn acknowledged_commits_survive_process_kill() {
     }
 }
 
-/// Partial writeback may leave sled inconsistent and force a rebuild, but it must never expose rows
-/// that match no commit.
+/// Simulates power losses in which only some of the unsynced data reaches the disk. The database
+/// may need a rebuild afterward, but it must never return rows that match no commit.
 #[test]
 fn power_loss_with_partial_writeback_never_yields_wrong_rows() {
     for seed in 0..10 {

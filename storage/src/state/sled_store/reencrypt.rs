@@ -11,20 +11,21 @@ use crate::{
     encryption::{EncryptedStore, Encryptor, ReencryptProgress},
 };
 
-/// Limits on the rows and bytes examined per step. A step blocks checkpoints for a few
-/// milliseconds.
+/// Maximum number of rows examined in one re-encryption step. `MAX_STEP_BYTES` limits the bytes in
+/// the same way. With these limits, a step blocks checkpoints for only a few milliseconds.
 const MAX_STEP_ROWS: usize = 512;
 const MAX_STEP_BYTES: usize = 2 * 1024 * 1024;
 
-/// Result of one re-encryption step.
+/// Result of one step of re-encrypting the stored rows with a newer storage key.
 struct StepOutcome {
     rewritten_bytes: u64,
     is_at_end: bool,
 }
 
 impl EncryptedStore for SledStore {
-    /// Syncs only at the end of a pass. A crash may undo earlier steps, which is safe because the
-    /// old keys still exist.
+    /// Re-encrypts the next few pages of rows whose key is older than `target_key_id`. The database
+    /// is synced only after the last page. A crash may undo earlier steps, which is safe because
+    /// the old keys still exist.
     fn reencrypt(&self, target_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut writer = self.writer.lock();
         if self.has_failed() {
@@ -89,7 +90,8 @@ impl SledStore {
                 break;
             };
             progress.last_page_key = Some(entry.0.to_vec());
-            // Skip corrupt pages. Reads will report them, and they must not block key retirement.
+            // Skip a corrupt page, so that it cannot prevent old storage keys from being destroyed.
+            // A later read of the page reports the corruption.
             let Ok(Some(loaded)) = reader.load_page(entry) else { continue };
             let stats = page_writer.reencrypt(&loaded, progress.target_key_id)?;
             rows += loaded.page.rows().count();

@@ -67,7 +67,8 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
     assert!(!contains_plaintext(dir.path()));
     for epoch in 1..3 {
         keys.rotate(epoch).unwrap();
-        // Write some rows with the new key while older rows still await re-encryption.
+        // Write some rows with the new storage key before the older rows are re-encrypted, so that
+        // the store holds a mix of both.
         store.commit(rows(1_500..1_500 + epoch as u32)).unwrap();
         assert!(retire_old_keys(&keys) >= 3, "re-encryption should take several steps");
         assert_eq!(key_disk.files().len(), 1);
@@ -81,7 +82,8 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
     drop(store);
     key_disk.remove(first);
     let keys = open_keyring(&key_disk);
-    // Without their key, the rows are unreadable and the database must be rebuilt.
+    // The storage key that encrypts the rows has been deleted. Check that the store treats the
+    // database as unreadable and replaces it.
     let (_, outcome) = SledStore::open_encrypted(dir.path(), SledConfig::default(), &keys).unwrap();
     assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
 }

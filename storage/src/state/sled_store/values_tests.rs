@@ -101,7 +101,8 @@ fn value_file_is_deleted_with_last_reference() {
     assert_eq!(files(&store), 2);
     store.commit(vec![put("k2", 9, 1)]).unwrap();
     assert_eq!(files(&store), 1);
-    // The active file is kept even when it has no live values.
+    // Delete all values in the value file that is currently being written. That file must be kept,
+    // even though nothing in it is used.
     store.commit((3..6).map(|row| delete(&format!("k{row}"))).collect()).unwrap();
     assert_eq!((files(&store), store.disk_bytes() > 0), (1, true));
     assert_usage_consistent(&store);
@@ -161,11 +162,13 @@ fn rows_match_model_during_value_log_gc() {
         assert!(matches!(store.health(), StoreHealth::Healthy));
     }
     assert!(removed_files > 100, "only {removed_files} files were deleted");
-    // The limit allows about 160 KB of live data, as much garbage, and the active files.
+    // Check that garbage collection bounds the disk usage. The limit leaves room for about 160 KB
+    // of used data, the same amount of garbage, and the files that are being written.
     assert!(peak_bytes < 20 * FILE_BYTES, "{peak_bytes} bytes");
 }
 
-/// Returns nine small values, each sharing a file with a large value that nearly fills it.
+/// Returns row changes that fill nine value files. Each file gets one small value and one large
+/// value that takes up most of the file.
 fn scattered_rows() -> Vec<Change> {
     let row = |row| [put(&format!("a{row}"), row, 2_000), put(&format!("a{row}b"), row, 18_000)];
     (0..9).flat_map(row).collect()
@@ -193,7 +196,8 @@ fn reads_succeed_during_compaction() {
             store.commit(scattered_rows()).unwrap();
             store.commit((0..9).map(|row| delete(&format!("a{row}b"))).collect()).unwrap();
             let before = files(&store);
-            // Each commit compacts one file.
+            // Make nine small commits to trigger compaction, because each commit compacts at most
+            // one value file.
             (0..9).for_each(|fill| store.commit(vec![put("b", fill, 1)]).unwrap());
             assert!(
                 before > files(&store) + 3,
@@ -306,8 +310,9 @@ fn missing_truncated_or_corrupt_value_file_triggers_rebuild() {
         drop((store, state));
         corrupt(&path);
         let (mut store, mut outcome) = open(&dir);
-        // A missing file is detected at open from the usage counts. The other cases are detected
-        // only on read.
+        // A missing value file (case 0) is detected when the store opens, because the store records
+        // which files are in use. The other kinds of corruption are detected only when the value is
+        // read.
         if case > 0 {
             assert_eq!(outcome, StateOpenOutcome::Opened);
             let (failed, state) = open_group(store);
@@ -334,7 +339,7 @@ fn value_file_with_corrupt_record_is_not_deleted() {
         content[20] ^= 1;
         fs::write(&path, content).unwrap();
     }
-    // These deletions trigger compaction of one of the corrupt files.
+    // Delete the large values, so that the store tries to compact one of the corrupt value files.
     store.commit((0..9).map(|row| delete(&format!("a{row}b"))).collect()).unwrap();
     assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
     assert_eq!(files(&store), 10);

@@ -44,9 +44,11 @@ pub(crate) struct ValuePointer {
 }
 
 impl ValuePointer {
-    /// Size of a pointer inside a page, where the page's checksum covers it.
+    /// Size in bytes of a value pointer that is stored inside a page of rows. Such a pointer has no
+    /// checksum of its own, because the page has one.
     pub(crate) const FIELDS_BYTES: usize = 12;
-    /// Size of a standalone pointer, including its checksum.
+    /// Size in bytes of a value pointer that is stored directly in sled, including the pointer's
+    /// checksum.
     pub(crate) const BYTES: usize = Self::FIELDS_BYTES + 4;
 
     /// Encodes the pointer without a checksum, for storage inside a page.
@@ -77,8 +79,9 @@ impl ValuePointer {
         encoded
     }
 
-    /// Decodes the pointer stored at `key`. Returns `None` if `stored` is not a valid pointer, such
-    /// as an inline value.
+    /// Decodes `stored`, the bytes that sled holds at `key`, as a pointer into a value file.
+    /// Returns `None` if the bytes are not a valid pointer, for example because they are the data
+    /// itself.
     pub(crate) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         let stored = <&[u8; Self::BYTES]>::try_from(stored).ok()?;
         let (fields, crc) = stored.split_first_chunk()?;
@@ -185,7 +188,8 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Compares the encoding with the example in `docs/reference/state-format.md`.
+    /// Checks that value files and pointers are encoded as in the example in
+    /// `docs/reference/state-format.md`.
     #[test]
     fn format_matches_documentation() {
         let mut file = Vec::new();

@@ -6,11 +6,13 @@ use bytes::{Buf, BufMut};
 
 use super::ValuePointer;
 
-/// Minimum garbage, in full files, before compaction starts. A busy shard's deduplication data
-/// expires whole files at a time, so moving it earlier is wasted work.
+/// Compaction of value files starts only when their unused data would fill this many files. On a
+/// busy shard, whole files of deduplication data expire together, so compacting earlier would copy
+/// data that is about to be deleted.
 const MIN_GARBAGE_FILES: u64 = 2;
 
-/// Number of partly filled files tolerated before merging them. Each restart leaves one.
+/// Number of partly filled value files that may exist before compaction merges them. Each restart
+/// of the node leaves one such file.
 const MAX_SMALL_FILES: u64 = 8;
 
 const FILE_USAGE_BYTES: usize = 4 + 8;
@@ -46,12 +48,12 @@ impl FileUsage {
         self.live_bytes.keys().copied()
     }
 
-    /// Counts the value at `pointer` as live.
+    /// Adds the size of the value at `pointer` to the used bytes of its value file.
     pub(crate) fn add(&mut self, pointer: ValuePointer) {
         *self.live_bytes.entry(pointer.file_id).or_default() += u64::from(pointer.bytes);
     }
 
-    /// Counts the value at `pointer` as no longer live.
+    /// Subtracts the size of the value at `pointer` from the used bytes of its value file.
     pub(crate) fn free(&mut self, pointer: ValuePointer) {
         let live_bytes = self.live_bytes.get_mut(&pointer.file_id);
         let remaining = live_bytes.and_then(|live_bytes| {
@@ -74,12 +76,12 @@ impl FileUsage {
         files.keys().copied().filter(|file_id| self.live_bytes(*file_id) == 0).collect()
     }
 
-    /// Selects a file to compact. `files` maps file ids to sizes, and `file_bytes` is the size of a
-    /// full file.
+    /// Selects a value file to compact. `files` maps file ids to sizes, and `file_bytes` is the
+    /// size of a full file.
     ///
-    /// If more than half of all bytes are garbage, picks the file with the most garbage. Otherwise,
-    /// if there are far more files than the live data needs, picks the one with the least live
-    /// data.
+    /// If more than half of all bytes are unused, picks the file with the most unused bytes.
+    /// Otherwise, if there are far more files than the used data needs, picks the file with the
+    /// fewest used bytes.
     pub(crate) fn pick_compaction_candidate(
         &self,
         files: &BTreeMap<u32, u64>,
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(
             usage(&[half - 1; 3]).pick_compaction_candidate(&full_files(3), FILE_BYTES),
             None,
-            "garbage below the minimum should not trigger compaction"
+            "a small amount of garbage should not trigger compaction of a value file"
         );
         assert_eq!(
             usage(&[half, half, 9, half, half, half])

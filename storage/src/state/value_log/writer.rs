@@ -57,8 +57,8 @@ impl ValueLogWriter {
         self.active.as_ref().map(|active| active.file_id)
     }
 
-    /// Appends an encoded value and returns its pointer. The pointer must not be committed until
-    /// [`Self::sync`] succeeds.
+    /// Appends an encoded value to the current value file, and returns a pointer to it. The caller
+    /// must not commit the pointer to the database until [`Self::sync`] succeeds.
     pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<ValuePointer, Error> {
         if self.active.as_ref().is_none_or(|active| active.end() >= self.max_file_bytes) {
             self.rotate()?;
@@ -99,7 +99,7 @@ impl ValueLogWriter {
             let path = || self.files.path(active.file_id);
             result.map_err(|error| io_error("fdatasync", &path(), error))?;
             active.is_synced = true;
-            // Free the buffer so that no memory is held between commits.
+            // Free the write buffer, so that the writer holds no memory until the next commit.
             active.buffer = Vec::new();
         }
         Ok(())

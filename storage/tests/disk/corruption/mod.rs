@@ -21,7 +21,8 @@ use self::node::{
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// A node's files after a clean shutdown, earlier versions of them, and their expected contents.
+/// Test data for the corruption tests: a node's files after a clean shutdown, earlier versions of
+/// those files, and the data that each group should contain.
 struct Sample {
     current: Files,
     history: Vec<Files>,
@@ -51,7 +52,8 @@ fn sample() -> &'static Sample {
             if restart < 2 {
                 node.write_random_entries(&mut rng, 20);
             }
-            // A real node also checkpoints before shutting down.
+            // Write a checkpoint before closing the test node, as a real node does when it shuts
+            // down.
             node.checkpoint();
             expected = node.close();
         }
@@ -137,7 +139,8 @@ fn used_len(content: &[u8]) -> Option<u64> {
 /// Outcome of recovering from corrupted files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// All data was intact or was rebuilt from other files.
+    /// Recovery returned the correct data for every group. The data was either intact or was
+    /// rebuilt from other files.
     Correct,
     /// Some groups were reported as corrupt, and the others were intact.
     Reported,
@@ -242,7 +245,8 @@ fn log_corruption_is_harmless_or_reported() {
 
 #[test]
 fn segment_index_corruption_is_harmless() {
-    // The number of sealed segments, and therefore of index files, depends on compaction timing.
+    // Corrupt each segment index file 3 times per kind of corruption. The number of these files
+    // varies between runs, because it depends on the timing of log compaction.
     let outcomes = corrupt_and_verify(|file| file.ends_with(".outline"), 3);
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);
 }
@@ -257,7 +261,8 @@ fn snapshot_corruption_is_harmless_or_reported() {
 #[test]
 fn corrupt_state_database_is_rebuilt() {
     let outcomes = corrupt_and_verify(|file| file == "state/db", 6);
-    // The snapshots and log hold all data, so the rebuild needs no other replica.
+    // Recovery must always succeed, because the node can rebuild the state database from its own
+    // snapshots and log.
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);
 }
 
@@ -307,7 +312,8 @@ fn scrub_detects_corruption_on_running_node() {
             let dir = crate::scratch::dir();
             let mut node = start_node(dir.path());
             let mut rng = TestRng::new(100 + seed);
-            // Write more entries, so that the bytes corrupted below are known to have been synced.
+            // Write a few more log entries before corrupting a file, so that the log knows that the
+            // bytes to be corrupted were synced.
             node.write_random_entries(&mut rng, 3);
             let current = read_files(dir.path());
             let selected =

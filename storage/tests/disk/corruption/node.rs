@@ -136,7 +136,8 @@ impl TestNode {
                 for _ in 0..=rng.below(4) {
                     let mut payload = BytesMut::new();
                     (0..=rng.below(3)).for_each(|_| encode_random_op(rng, &mut payload));
-                    // Add padding, which `apply` ignores, to vary the entry sizes.
+                    // Append a few padding bytes so that the log entries vary in size. `apply`
+                    // ignores the padding.
                     payload.extend_from_slice(&[9; 5][..rng.below(5) as usize]);
                     expected.last += 1;
                     let position = LogPosition { term: 1, index: expected.last };
@@ -322,7 +323,8 @@ fn recover_group(
             });
         }
     }
-    // Already applied entries must be readable too, because lagging peers may need them.
+    // Also read the log entries that are already applied. They must be intact too, because
+    // followers that are behind may need them.
     let mut next = purged + 1;
     while next <= last {
         let entries = block_on(log.read(group, next..last + 1, 64 << 10))?;
