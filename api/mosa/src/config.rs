@@ -17,8 +17,9 @@ pub struct MosaConfig {
     pub request_timeout: Duration,
     /// Public `https://` URL of the cluster, shared by all nodes.
     pub public_url: Option<String>,
-    /// Host names in this node's TLS certificate. Without a public URL, a challenge includes the
-    /// host that the client requested if that host is in this list.
+    /// Host names in this node's TLS certificate. If no public URL is configured and a client
+    /// connects through one of these names, the authentication challenge for that client includes
+    /// the name.
     pub hosts: Vec<String>,
     /// WebSocket URL of this node. The status endpoint reports it if no public URL is set. If
     /// neither is set, the URL is derived from the request.
@@ -64,17 +65,22 @@ pub struct SocketConfig {
     pub websocket: websocket::WebSocketConfig,
     /// Maximum time to wait for a client's `auth` frame.
     pub auth_timeout: Duration,
-    /// Grace period after authentication during which the app may not be listening yet. A Pong only
-    /// acknowledges messages accepted after this period. Earlier messages are retained.
+    /// Time after authentication during which the client app may not be listening for messages yet.
+    ///
+    /// A WebSocket Pong acknowledges only messages that the cluster accepted after this time.
+    /// Earlier messages stay in the mailbox, where the app can still fetch them over REST.
     pub pong_grace: Duration,
     /// Maximum number of messages and ephemeral frames that one connection may have in flight. At
     /// the limit, the node stops reading from the socket.
     pub max_in_flight: usize,
-    /// Maximum number of messages that the cluster may push before they are written to the socket.
-    /// On a busy node, writes are reported about 10 ms late. With a window of 256, a mailbox could
-    /// fill faster than it was read.
+    /// Maximum number of messages that the cluster may hand to a connection before the connection
+    /// reports them as written to the socket.
+    ///
+    /// On a busy node, these reports arrive about 10 ms late. With a limit of only 256, a mailbox
+    /// could fill faster than it was read.
     pub window_messages: u32,
-    /// Maximum bytes of content that the cluster may push before they are written to the socket.
+    /// Maximum bytes of message content that the cluster may hand to a connection before the
+    /// connection reports them as written to the socket.
     pub window_bytes: u32,
 }
 
@@ -83,7 +89,8 @@ impl Default for SocketConfig {
         Self {
             websocket: websocket::WebSocketConfig::default(),
             auth_timeout: Duration::from_secs(10),
-            // An app starts listening within milliseconds, or within seconds during a cold start.
+            // After connecting, a client app starts listening for messages within milliseconds, or
+            // within seconds if the app has just been launched. 10 s covers both cases.
             pong_grace: Duration::from_secs(10),
             max_in_flight: 256,
             window_messages: 1024,

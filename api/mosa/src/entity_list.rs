@@ -7,7 +7,8 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 
-/// Returns up to `limit` entries with keys between `from` and `to`, in key order.
+/// Reads a list that is stored as one row per entry. Returns up to `limit` entries with row keys
+/// between `from` and `to`, in key order.
 pub(crate) fn scan_list<T: Row>(
     txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
@@ -17,10 +18,11 @@ pub(crate) fn scan_list<T: Row>(
     Ok(found.map(|(name, entry)| (String::from_utf8_lossy(&name).into_owned(), entry)).collect())
 }
 
-/// Chooses the entry to evict from a full list that untrusted clients can fill.
+/// Chooses the entry to evict from a full list that untrusted clients can add to.
 ///
-/// Picks the oldest entry of the device with the most entries, so a flood for one device cannot
-/// evict the others. `device_and_time` returns an entry's device and creation time.
+/// Each entry belongs to a device. The function picks the oldest entry of the device with the most
+/// entries, so many entries for one device cannot evict those of other devices. `device_and_time`
+/// returns an entry's device and creation time.
 pub(crate) fn eviction_candidate<T>(
     entries: &[(String, T)],
     device_and_time: impl Fn(&T) -> (&DeviceId, u64),

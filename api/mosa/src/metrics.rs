@@ -27,7 +27,8 @@ pub(crate) const METRICS: MetricSet = MetricSet {
     labels: &[],
 };
 
-// The counter is bound to the metrics recorder that is installed at its first use.
+// This cached counter always reports to the metrics recorder that was installed when the counter
+// was first used.
 static MESSAGES_DELIVERED: LazyLock<Counter> = LazyLock::new(|| counter!(DELIVERED));
 
 /// Records that `count` messages were written to a socket.

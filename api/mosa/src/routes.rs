@@ -81,8 +81,9 @@ impl Frontend for MosaFrontend {
         let (sockets, websocket) = (&services.sockets, &self.0.socket.websocket);
 
         let mut clients = builder.routes(Port::Client);
-        // Every route is also served under the invitation URL, which invited users enter as the
-        // gateway address.
+        // Register every route twice: at the root, and under `/invited/{invite}`. Invited users
+        // enter their whole invitation URL as the gateway address, so their requests have that
+        // prefix.
         for base in ["", "/invited/{invite}"] {
             let api_path = |path: &str| format!("{base}/api/v1{path}");
             add_auth_routes(&mut clients, api_path, &services);

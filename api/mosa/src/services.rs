@@ -100,8 +100,8 @@ impl Services {
     }
 }
 
-/// Starts watching the replicated lists that every node tracks: senders of unaddressed files, and
-/// takeover requests.
+/// Starts watching two replicated lists that every node needs: the devices that upload files
+/// without naming a recipient, and the requests to take over a device id.
 fn watch_entity_lists(
     context: &FrontendContext,
     upload_matcher: Arc<UploadMatcher>,

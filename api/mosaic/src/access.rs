@@ -26,10 +26,11 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Maximum number of revocation lookups cached per request. A page of records has fewer signers.
+/// Maximum number of cached answers, per request, to the question whether a signing key was
+/// revoked. One page of records has fewer signing keys than this.
 const MAX_CACHED_REVOCATIONS: usize = 64;
-/// Maximum number of key schedules checked to find a subkey's user. A legitimate subkey belongs to
-/// only one user.
+/// Maximum number of key schedules (users' lists of their subkeys) that are checked to find the
+/// user who owns a subkey. A legitimate subkey belongs to only one user.
 const MAX_SCHEDULE_LOOKUPS: usize = 4;
 
 /// The identity of a reading client, with caches that last for one request. The next request
@@ -37,9 +38,10 @@ const MAX_SCHEDULE_LOOKUPS: usize = 4;
 pub(crate) struct ReaderContext<'a> {
     /// The public key that the client has authenticated with.
     pub(crate) key: Option<&'a PublicKey>,
-    /// The address whose rate limit is charged for the reads.
+    /// The client's IP address. The reads count toward the rate limit of this address.
     pub(crate) client_addr: &'a ClientAddr,
-    /// The user that the client's key acts for, resolved on first use.
+    /// The master key of the user on whose behalf the client reads. The client's own key may be a
+    /// subkey of that user. Looked up on first use.
     user: OnceCell<PublicKey>,
     /// Cached revocation times, keyed by user and subkey.
     revocations: Mutex<BTreeMap<(PublicKey, PublicKey), Option<SubkeyRow>>>,
@@ -92,16 +94,18 @@ impl AccessControl {
         if record.signer() == record.author() {
             return Ok(true);
         }
-        // Only a revocation invalidates a stored record. A subkey that is merely no longer listed
-        // was valid when the record arrived.
+        // The record was signed by a subkey. Hide it only if the author has revoked that subkey. If
+        // the author has only removed the subkey from their list, the record stays readable,
+        // because the subkey was valid when the record arrived.
         let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
         Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
     }
 
-    /// Returns the user that the reader's key acts for, or `None` for an anonymous reader.
+    /// Returns the master key of the user on whose behalf the client reads, or `None` if the client
+    /// is not authenticated.
     ///
-    /// A subkey acts for a user if the user authorizes the subkey and the subkey attests to the
-    /// user. Any other key is its own user.
+    /// A subkey represents a user if the user has authorized it and the subkey has signed a
+    /// statement that it belongs to that user. Any other key is treated as a user's master key.
     pub(crate) async fn resolve_user(
         &self,
         reader: &ReaderContext<'_>,

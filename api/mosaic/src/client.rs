@@ -26,12 +26,14 @@ pub(crate) struct Client {
     pub(crate) challenge: Option<AuthChallenge>,
     pub(crate) addr: ClientAddr,
     pub(crate) budget: MemoryBudget,
-    /// Permits that limit the connection to `MAX_SUBSCRIPTIONS` subscriptions.
+    /// Semaphore with one permit per subscription, which limits the connection to
+    /// `MAX_SUBSCRIPTIONS` subscriptions.
     pub(crate) subscription_permits: Arc<Semaphore>,
     /// A token that is cancelled when the connection is closing and the client must reconnect.
     pub(crate) draining: CancellationToken,
-    /// Whether end of input means that the client has disconnected. A QUIC client can keep reading
-    /// a half-closed stream.
+    /// Whether the transport has only one stream, so that the end of its input means that the
+    /// client has disconnected. This is `false` for QUIC, where a client can stop sending on a
+    /// stream and keep reading from it.
     pub(crate) is_single_stream: bool,
 }
 
@@ -56,7 +58,8 @@ impl Client {
         Self { key, is_single_stream, ..Self::new(conn.client_addr(), conn.budget().clone()) }
     }
 
-    /// Returns the access control context for one read request by this client.
+    /// Returns this client's key and address, with empty caches, for the access checks of one read
+    /// request.
     pub(crate) fn reader(&self) -> ReaderContext<'_> {
         ReaderContext::new(self.key.get(), &self.addr)
     }

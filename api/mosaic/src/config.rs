@@ -10,11 +10,14 @@ use serde::{Deserialize, Serialize};
 pub struct MosaicConfig {
     /// The address to listen on for QUIC and TCP. Mosaic's standard port is 1320.
     pub listen: SocketAddr,
-    /// The Mosaic roles (outbox, inbox, encryption) that this server performs for its users.
+    /// The kinds of records that this server stores for its users: records that they publish
+    /// (outbox), public records that notify them (inbox), and private records sent to them
+    /// (encryption).
     pub roles: BTreeSet<ServerRole>,
     /// The policy that selects which users this server stores data for.
     pub users: UserPolicy,
-    /// The policy that selects who can read outside replies to this server's users.
+    /// The policy that selects who can read replies that this server's users receive from authors
+    /// who are not its users.
     pub inbox: InboxPolicy,
     /// The cluster's public Mosaic URLs, in order of preference.
     pub urls: Vec<String>,
@@ -22,30 +25,34 @@ pub struct MosaicConfig {
     pub dht_bootstrap_nodes: Vec<String>,
     /// Timeout for a single read or write in the cluster.
     pub cluster_timeout: Duration,
-    /// Limits on stored data.
+    /// Limits on the disk space that Mosaic records and blobs may use.
     pub storage: StorageLimits,
 }
 
-/// Limits on the data that Mosaic stores.
+/// Limits on the disk space that Mosaic records and blobs may use.
 #[derive(Clone, Copy, Debug)]
 pub struct StorageLimits {
     /// The disk usage, in percent, at which Mosaic begins to reject new data.
     pub disk_percent: u8,
-    /// The quota for all anonymous data in the cluster, in bytes.
+    /// Cluster-wide quota, in bytes, for anonymous data: blobs uploaded without authentication, and
+    /// author-only records that their author did not submit.
     pub anonymous_bytes: u64,
-    /// The time after which anonymous data expires.
+    /// Time for which anonymous data is kept: blobs uploaded without authentication, and
+    /// author-only records that their author did not submit.
     pub anonymous_retention: Duration,
 }
 
 impl Default for StorageLimits {
     fn default() -> Self {
         Self {
-            // With the two 5% reserves, Mosaic stops at 70% disk usage, well before messages are
-            // limited at 80%.
+            // More important Mosaic data may use two further steps of 5% each. Mosaic therefore
+            // stops at 70% disk usage, well before the relay starts to limit messages at 80%.
             disk_percent: 60,
-            // 1 GiB holds thousands of pictures, and is a small part of the smallest useful disk.
+            // The quota for anonymous data is 1 GiB. That holds thousands of pictures, and is a
+            // small part of even the smallest useful disk.
             anonymous_bytes: 1 << 30,
-            // 30 days is long enough for a recipient to return from a vacation.
+            // Keep anonymous data for 30 days, which is long enough for its recipient to return
+            // from a vacation.
             anonymous_retention: Duration::from_secs(30 * 24 * 60 * 60),
         }
     }
@@ -62,14 +69,15 @@ pub enum UserPolicy {
     Allowlist,
 }
 
-/// The read policy for public records that are stored only because they notify a user of this
-/// server.
+/// The policy that selects who can read public records, such as replies, from authors who are not
+/// users of this server. The server stores such a record only because it notifies one of the
+/// server's users.
 ///
-/// The notified user and the record's author can always read such a record.
+/// The notified user and the record's author can always read the record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InboxPolicy {
-    /// Any client can read the record.
+    /// Any client can read a record that an outside author addresses to a user of this server.
     #[default]
     Public,
     /// Any client can read the record after an operator has approved it.

@@ -159,8 +159,8 @@ impl PageService {
             return Err(codes::NOT_FOUND.into());
         }
         let record = stored.record;
-        // A reply tags both its parent and the root of its thread. Search for this record in both
-        // roles.
+        // A reply has one tag for its direct parent and one for the first record of its thread.
+        // Search for replies that name this record in either tag.
         let parent = (record.kind(), &record.id());
         let tags = Tag::reply(parent, parent);
         let replies =
@@ -192,7 +192,8 @@ impl PageService {
         for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {
                 Ok(Some(record)) => record,
-                // If the search reaches its scan limit, show the records found so far.
+                // `FilterTooBroad` means that the search scanned too many records. Stop and show
+                // the records found so far.
                 Ok(None) | Err(MosaicError::FilterTooBroad) => break,
                 Err(error) => return Err(error.into()),
             };

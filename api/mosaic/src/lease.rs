@@ -1,8 +1,12 @@
-//! Leases on anonymous data, and the ledger that adds up their cost.
+//! Expiry and quota accounting for anonymous data: blobs uploaded without authentication, and
+//! author-only records that their author did not submit.
 //!
-//! An anonymous record or blob has a [`Lease`] row and a timer in its own entity. The change that
-//! creates or deletes the row also sends the difference to the ledger. Messages between entities
-//! are received exactly once, so the ledger converges on the sum of all leases.
+//! Each anonymous record or blob has a [`Lease`] row and a timer in its own entity. The lease holds
+//! the expiry time and the number of bytes counted toward the quota.
+//!
+//! One entity, the ledger, stores the total of those bytes. A transaction that creates or deletes a
+//! lease also sends the difference to the ledger. Messages between entities are received exactly
+//! once, so the total eventually equals the sum of all leases.
 //!
 //! Leases are only created once [`Feature::MosaicExpiry`](heliograph_cluster_api::Feature) is on.
 
@@ -15,35 +19,43 @@ use heliograph_cluster_api::entities::{
 use heliograph_mosaic_wire::Record;
 use serde::{Deserialize, Serialize};
 
-/// The kind of the ledger. Its only row, at the empty key, is the total in bytes.
+/// Kind of the entity that counts the bytes of all anonymously submitted data. Its only row, at the
+/// empty key, holds the total.
 const LEDGER: EntityKind = EntityKind(38);
-/// The approximate size of the rows and index entries that an item, or one of its tags, adds.
-/// Without it, millions of tiny items would fit in the quota.
+/// Bytes added to the counted size of each anonymous record, record tag and blob, as an estimate of
+/// its rows and index entries. Without this, millions of tiny records or blobs would fit in the
+/// quota.
 const OVERHEAD_BYTES: u64 = 512;
 
-/// The lease on one anonymous record or blob.
+/// The expiry time and the quota usage of one anonymously submitted record or blob.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Lease {
-    /// The shard time at which the item expires, in milliseconds since the Unix epoch.
+    /// Time at which the record or blob expires, in milliseconds since the Unix epoch. It is
+    /// measured by the shard's replicated clock, which does not follow jumps of the wall clock.
     expires_ms: u64,
-    /// The calendar date at which the item expires. The date passes before `expires_ms` only after
-    /// a confirmed clock jump.
+    /// The expiry time of the record or blob as a calendar date. This date is reached before
+    /// `expires_ms` only if the wall clock has jumped forward and the jump was confirmed as
+    /// correct.
     expiry_date_ms: u64,
-    /// The bytes that count against the quota.
+    /// Number of bytes that the record or blob counts toward the quota for anonymously submitted
+    /// data.
     cost: u64,
-    /// The address of a record. Empty for a blob.
+    /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
-    /// The entities that index a record's tags. A large record's own row does not name them.
+    /// Ids of the per-tag lists that contain the record, which must be updated when it expires.
+    /// They are stored here because the row of a large record does not contain its tags.
     pub(crate) tag_entities: Vec<EntityId>,
 }
 impl Row for Lease {}
 
-/// The message of a lease's timer. It holds the key of the lease's row.
+/// Timer message that fires when an anonymously submitted record or blob is due to expire. Holds
+/// the key of its `Lease` row.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Expiry(pub(crate) Bytes);
 impl Row for Expiry {}
 
-/// The handler of the ledger's messages, each of which is a number of bytes to add.
+/// Handler that updates the total size of anonymously submitted data. Each message holds the number
+/// of bytes to add, which may be negative.
 pub(crate) struct LedgerHandler;
 
 impl EntityHandler for LedgerHandler {
@@ -61,28 +73,32 @@ impl EntityHandler for LedgerHandler {
     }
 }
 
-/// Returns the cluster's only ledger.
+/// Returns the id of the one entity that counts the bytes of all anonymously submitted data in the
+/// cluster.
 pub(crate) fn ledger_entity() -> EntityId {
     EntityId::new(LEDGER, "anonymous").expect("a constant ASCII word is a valid entity key")
 }
 
-/// Reads the ledger's total, in bytes.
+/// Reads the total number of bytes that count toward the quota for anonymously submitted data.
 pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(txn.get::<i64>("")?.map_or(0, |total| total.max(0).cast_unsigned()))
 }
 
-/// Returns the bytes that a record counts against the quota.
+/// Returns the number of bytes that a record counts toward the quota for anonymously submitted
+/// data.
 pub(crate) fn record_cost(record: &Record) -> u64 {
     record.bytes().len() as u64 + OVERHEAD_BYTES * (1 + record.tags().count() as u64)
 }
 
-/// Returns the bytes that a blob of this size counts against the quota.
+/// Returns the number of bytes that a blob of this size counts toward the quota for anonymously
+/// submitted data.
 pub(crate) fn blob_cost(bytes: u64) -> u64 {
     bytes + OVERHEAD_BYTES
 }
 
 impl Lease {
-    /// Creates a lease that has not been granted yet.
+    /// Creates a lease for data that counts `cost` bytes toward the quota. The lease has no expiry
+    /// time until `grant` stores it.
     pub(crate) fn new(cost: u64) -> Self {
         Self {
             expires_ms: 0,
@@ -93,7 +109,8 @@ impl Lease {
         }
     }
 
-    /// Stores the lease at `key`, or renews the lease that is already there.
+    /// Stores this lease at `key`, so that its record or blob expires after `retention`. If a lease
+    /// is already stored there, this restarts the expiry timer without counting the bytes again.
     pub(crate) fn grant(
         mut self,
         txn: &mut Transaction<'_>,
@@ -111,7 +128,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Deletes and returns the lease at `key`, if there is one. The item then no longer expires.
+    /// Deletes and returns the lease at `key`, if there is one. Its record or blob then no longer
+    /// expires, and no longer counts toward the quota for anonymous data.
     pub(crate) fn release(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Self>, TxnError> {
         let lease = txn.get::<Self>(key)?;
         if let Some(lease) = &lease {
@@ -124,9 +142,10 @@ impl Lease {
 }
 
 impl Expiry {
-    /// Returns the lease if it has expired.
+    /// Returns the lease that this timer belongs to, if its record or blob has really expired.
     ///
-    /// The lease may have been renewed or released after its timer fired.
+    /// The check is needed because the lease may have been renewed or deleted after the timer
+    /// fired.
     pub(crate) fn check_expired(
         &self,
         txn: &mut Transaction<'_>,

@@ -10,7 +10,7 @@ pub(crate) const RECORDS_SENT: &str = "heliograph_mosaic_records_sent_total";
 pub(crate) const SUBSCRIPTIONS: &str = "heliograph_mosaic_subscriptions";
 /// Gauge of records awaiting moderator approval.
 pub(crate) const UNAPPROVED_RECORDS: &str = "heliograph_mosaic_unapproved_records";
-/// Bytes that count against the quota for anonymous data.
+/// Gauge of the bytes that count toward the quota for anonymously submitted records and blobs.
 pub(crate) const ANONYMOUS_BYTES: &str = "heliograph_mosaic_anonymous_bytes";
 
 /// Descriptions and labels of all Mosaic metrics.
@@ -21,7 +21,10 @@ pub(crate) const METRICS: MetricSet = MetricSet {
     ],
     gauges: &[
         (SUBSCRIPTIONS, "Active Mosaic subscriptions"),
-        (ANONYMOUS_BYTES, "Bytes that count against the quota for anonymous data"),
+        (
+            ANONYMOUS_BYTES,
+            "Bytes of Mosaic records and blobs that count against the quota for anonymous data",
+        ),
         (UNAPPROVED_RECORDS, "Mosaic records awaiting moderator approval, capped at 100"),
     ],
     histograms: &[],

@@ -43,7 +43,8 @@ pub(crate) struct Services {
 
 impl Services {
     pub(crate) fn new(config: &MosaicConfig, cluster: Cluster, cpu: CpuBudget) -> Self {
-        // Mosaic's entities are large, because an author can have a million records.
+        // Use the storage interface for large entities. All records of one author are in one
+        // entity, and an author can have a million records.
         let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
         let identity = Arc::new(ServerIdentity::new(cluster, config));
         let dht = Arc::new(DhtClient::new(&config.dht_bootstrap_nodes));

@@ -1,13 +1,15 @@
-//! Admission control for stored data.
+//! Decides whether there is disk space for new Mosaic records and blobs.
 //!
 //! Two mechanisms keep untrusted clients from filling the disk:
 //!
-//! - Anonymous data has a cluster-wide quota and expires (`lease`). It consists of blobs uploaded
-//!   without a key, and author-only records that their author did not submit.
-//! - As the disk fills, data is rejected in the order of [`DataClass`]. Keys cost nothing to
-//!   create, so only users that the operator has added may use the last part of Mosaic's share.
+//! - Anonymous data has a cluster-wide quota and expires (see the `lease` module). It consists of
+//!   blobs uploaded without authentication, and author-only records that their author did not
+//!   submit.
+//! - As the disk fills, data is rejected in the order of [`DataClass`]. Anyone can create any
+//!   number of keys, so the last part of Mosaic's disk space is only for users that the operator
+//!   has added.
 //!
-//! Operators list and remove stored data with the routes in `usage`.
+//! Operators list and remove stored data with the routes in the `usage` module.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,26 +33,31 @@ use crate::{
     users::UserService,
 };
 
-/// The part of the disk, in percent, that is reserved for each class above [`DataClass::Bulk`].
+/// Additional disk space, in percent, that each [`DataClass`] may use compared with the class
+/// before it. [`DataClass::Bulk`] has the lowest limit.
 const RESERVE_PERCENT: u8 = 5;
-/// The largest key schedule that is accepted on a full disk. The 200 subkeys that a schedule may
-/// list take 38 KiB.
+/// Maximum size of a key schedule (a user's list of subkeys) that is still accepted when the disk
+/// is full. A schedule with the maximum of 200 subkeys takes 38 KiB.
 const MAX_SCHEDULE_BYTES: usize = 40 * 1024;
-/// The interval between checks of the disk. The cluster updates its figure equally often.
+/// Interval between checks of the disk usage. The cluster measures the disk usage at the same
+/// interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A class of permanent data. Earlier classes are rejected first.
+/// A category of permanently stored Mosaic data. As the disk fills, new data is rejected in the
+/// order of the variants.
 #[derive(Clone, Copy)]
 pub(crate) enum DataClass {
-    /// Blobs and author-only records.
+    /// Blobs, and records that only their author may read. These are rejected first as the disk
+    /// fills.
     Bulk,
-    /// Public records and private messages.
+    /// Public records and private messages. These are rejected second as the disk fills.
     Posts,
-    /// All data of a user that the operator has added.
+    /// Any data of a user that the operator has added to this server. This is rejected last as the
+    /// disk fills.
     AddedUser,
 }
 
-/// Decides whether there is space for new data.
+/// Decides whether the disk and the quotas have space for a new Mosaic record or blob.
 pub(crate) struct StorageAdmission {
     relay: Arc<dyn Relay>,
     entities: Entities,
@@ -77,7 +84,8 @@ impl StorageAdmission {
         }
     }
 
-    /// Checks that there is space for a record, and returns its retention if it is anonymous.
+    /// Checks that the disk and the quotas have space for a record. Returns how long the record may
+    /// be kept if it counts as anonymously submitted, and otherwise `None`.
     pub(crate) async fn admit_to_storage(
         &self,
         client: &Client,
@@ -91,8 +99,9 @@ impl StorageAdmission {
         let is_author_only = kind.read_access() == Some(ReadAccess::AuthorOnly);
         let class = if is_author_only { DataClass::Bulk } else { DataClass::Posts };
         if !self.has_disk_share(class, Some(&author)).await.map_err(error_to_outcome)? {
-            // Any key schedule may revoke a key, if only by leaving it out. Its size and its rate
-            // limit keep this exception from filling the disk.
+            // Accept a key schedule (a user's list of subkeys) even on a full disk, because it may
+            // revoke a stolen subkey, even just by omitting it. A size limit and a rate limit keep
+            // such records from filling the disk.
             let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= MAX_SCHEDULE_BYTES;
             if !(is_revocation && self.write_limiter.try_charge_schedule(&client.addr)) {
                 return Err(ResultCode::TEMPORARY_ERROR);
@@ -110,7 +119,8 @@ impl StorageAdmission {
         Ok(self.anonymous_retention())
     }
 
-    /// Checks the limits that the relay applies to all data, including messages.
+    /// Checks the storage limits that the relay applies to the data of all protocols, not only
+    /// Mosaic.
     pub(crate) async fn check_relay_space(
         &self,
         sender: &str,
@@ -118,7 +128,8 @@ impl StorageAdmission {
     ) -> Result<(), ResultCode> {
         let check = QuotaCheck {
             sender: DeviceId::new(sender).expect("an alphanumeric string is a valid device id"),
-            // Mosaic has its own limits for unknown keys.
+            // Skip the relay's quota for newly registered devices. Mosaic applies its own limits to
+            // keys that it does not know.
             is_new_device: false,
             recipient: None,
             bytes: bytes as u64,
@@ -127,7 +138,8 @@ impl StorageAdmission {
         allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
     }
 
-    /// Returns whether the disk has space for data of this class, or its owner may use the reserve.
+    /// Returns `true` if the disk usage is below the limit for data of this class. A higher limit
+    /// applies if `owner` is a user that the operator has added.
     pub(crate) async fn has_disk_share(
         &self,
         class: DataClass,
@@ -143,15 +155,16 @@ impl StorageAdmission {
         }
     }
 
-    /// Returns the retention of anonymous data, or `None` while some nodes cannot expire it.
+    /// Returns how long anonymously submitted data is kept. Returns `None`, meaning forever, until
+    /// all nodes have been upgraded to support expiry.
     pub(crate) fn anonymous_retention(&self) -> Option<Duration> {
         self.entities.has_feature(Feature::MosaicExpiry).then_some(self.limits.anonymous_retention)
     }
 
-    /// Checks that the quota has space for anonymous data of this cost.
+    /// Checks that the quota for anonymously submitted data has space for `cost` more bytes.
     ///
-    /// The quota is soft. The ledger learns of stored data a moment later, so concurrent
-    /// submissions can exceed it.
+    /// The total is updated a moment after data is stored, so concurrent submissions can exceed the
+    /// quota.
     pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), ResultCode> {
         let used = self.anonymous_bytes().await.map_err(error_to_outcome)?;
         if used.saturating_add(cost) > self.limits.anonymous_bytes {
@@ -160,12 +173,14 @@ impl StorageAdmission {
         Ok(())
     }
 
-    /// Updates the gauge of anonymous data after a change to the ledger.
+    /// Updates the metric for the size of anonymously submitted data. Called when the stored total
+    /// changes.
     pub(crate) async fn update_anonymous_gauge(&self) {
         if let Ok(bytes) = self.anonymous_bytes().await {
             gauge!(ANONYMOUS_BYTES).set(bytes as f64);
         }
-        // Throttle the gauge updates, because the ledger may change many times per second.
+        // Wait before the next update of the metric, because the total may change many times per
+        // second.
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 
@@ -176,17 +191,26 @@ impl StorageAdmission {
             .await?)
     }
 
-    /// Returns the disk usage, in percent, from which data of this class is rejected.
+    /// Returns the disk usage, in percent, at or above which new data of this class is rejected.
     fn disk_limit(&self, class: DataClass) -> u8 {
         self.limits.disk_percent.saturating_add(class as u8 * RESERVE_PERCENT)
     }
 
-    /// Keeps the alarm raised while any class of data is rejected.
+    /// Watches the disk usage, and keeps the `MosaicStorageFull` alarm raised while the disk is so
+    /// full that some Mosaic data is rejected. Never returns.
     pub(crate) async fn monitor_disk(self: Arc<Self>, alarms: Alarms) {
         let rejected = [
-            (DataClass::AddedUser, "all new data except key schedules"),
-            (DataClass::Posts, "new data, except key schedules and the data of added users"),
-            (DataClass::Bulk, "new blobs and author-only records, except those of added users"),
+            (DataClass::AddedUser, "all new data except key schedules (lists of users' subkeys)"),
+            (
+                DataClass::Posts,
+                "new data, except key schedules and the data of added users (those that an \
+                 operator has added)",
+            ),
+            (
+                DataClass::Bulk,
+                "new blobs and author-only records, except those of added users (those that an \
+                 operator has added)",
+            ),
         ];
         loop {
             let used = self.relay.disk_used_percent();

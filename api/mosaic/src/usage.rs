@@ -1,7 +1,7 @@
-//! Admin routes that list and prune stored data.
+//! Admin routes that list and delete stored Mosaic records and blobs.
 //!
-//! Both routes scan the indexes that every release has written, so they also cover data from before
-//! an upgrade. One request scans one page and returns a cursor for the next page.
+//! Both routes scan indexes that all releases maintain, so they also find data that was stored
+//! before an upgrade. Each request scans one page and returns a cursor for the next page.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -36,14 +36,17 @@ use crate::{
     users::UserService,
 };
 
-/// Items that one request scans. Pruning this many records of one author takes a few seconds.
+/// Number of records or blobs that one usage or prune request scans. Deleting this many records of
+/// one author takes a few seconds.
 const PAGE_SIZE: usize = 200;
-/// Items that are read at a time. Pruning holds up to 1 MiB for each.
+/// Number of records or blobs that are read concurrently. Deleting them takes up to 1 MiB of memory
+/// each.
 const CONCURRENCY: usize = 8;
-/// The name of the owner of blobs that were uploaded without a key.
+/// The owner name that the admin API uses for blobs that were uploaded without authentication.
 const ANONYMOUS: &str = "anonymous";
 
-/// The conditions that select items. An item must meet all of them.
+/// The conditions that an operator gives to choose which records and blobs to list or delete. All
+/// conditions must be met.
 struct Selector {
     owner: Option<PublicKey>,
     kind: Option<KindFilter>,
@@ -57,21 +60,22 @@ enum KindFilter {
     Exact(Kind),
 }
 
-/// A range of keys to scan for stored items.
+/// One part of the stored records and blobs that a usage or prune request scans.
 enum Scan {
-    /// The records of one author.
+    /// Scans the records of one author.
     Author(EntityId),
-    /// The records in one shard's index.
+    /// Scans the index of all records on one shard.
     Records(EntityId),
-    /// The owners of blobs in one shard's index.
+    /// Scans the index of all blobs on one shard, which has one entry for each owner of a blob.
     Blobs(EntityId),
 }
 
-/// A stored record, or one owner's claim on a blob.
+/// A stored record or blob that an operator can list or delete. A blob with several owners is a
+/// separate item for each owner.
 struct Item {
     entity: EntityId,
     owner: PublicKey,
-    /// The position and kind of a record. `None` for a blob.
+    /// The sort key and the kind, if this item is a record. `None` if it is a blob.
     record: Option<(RecordPosition, Kind)>,
     bytes: u64,
     age: Duration,
@@ -111,7 +115,7 @@ impl Selector {
     }
 }
 
-/// Lists and prunes stored data for operators.
+/// Admin service that lists and deletes stored Mosaic records and blobs.
 pub(crate) struct UsageService {
     entities: Entities,
     timeout: ClusterTimeout,
@@ -137,7 +141,8 @@ impl UsageService {
         }
     }
 
-    /// `GET usage`: returns the selected items of one page, added up by owner and kind.
+    /// Handles `GET usage`: scans one page of records and blobs. Returns the count and size of
+    /// those that match the query parameters, per owner and kind.
     pub(crate) async fn list_usage(
         &self,
         ctx: &mut RequestContext,
@@ -146,11 +151,15 @@ impl UsageService {
         Ok(usage_response(&items, next))
     }
 
-    /// `POST prune`: removes the selected items of one page, and returns them as `GET usage` does.
+    /// Handles `POST prune`: scans one page of records and blobs, and deletes those that match the
+    /// query parameters. Reports them in the same format as `GET usage`.
     pub(crate) async fn prune(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let selector = Selector::parse(ctx)?;
         if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
-            let detail = "is required unless `kind` or `older_than` is given".into();
+            let detail =
+                "is required unless `kind` or `older_than` is given: pruning needs at least one \
+                 condition"
+                    .into();
             return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
         }
         let is_dry_run =
@@ -168,10 +177,13 @@ impl UsageService {
         Ok(usage_response(&pruned, next))
     }
 
-    /// Removes a selected item and returns it, unless the item is protected.
+    /// Deletes a record or blob and returns it. Returns `None` instead for two kinds of protected
+    /// data:
     ///
-    /// Key schedules, which carry revocations, and the data of added users are only removed if the
-    /// selector names that kind or that user.
+    /// - A key schedule (a user's list of subkeys), because it may revoke stolen keys. It is
+    ///   deleted only if `selector` names its kind.
+    /// - Data of a user that the operator has added. It is deleted only if `selector` names that
+    ///   user.
     async fn prune_item(
         &self,
         selector: &Selector,
@@ -198,9 +210,10 @@ impl UsageService {
         Ok(Some(item))
     }
 
-    /// Returns the selected items of the page that the request's cursor names, and the next cursor.
+    /// Scans one page of records and blobs, starting at the request's `cursor` parameter. Returns
+    /// those that match `selector`, and the cursor for the next page.
     ///
-    /// A cursor is the number of a [`Scan`] and the key at which that scan continues.
+    /// A cursor consists of the index of a [`Scan`] and the key at which that scan continues.
     async fn select_page(
         &self,
         ctx: &RequestContext,
@@ -241,7 +254,8 @@ impl UsageService {
         Ok(scans)
     }
 
-    /// Returns one page of keys, starting at `from`, each with the entity that holds the item.
+    /// Returns the keys of one page of records or blobs, starting at `from`. Each key comes with
+    /// the id of the entity that stores the record or blob.
     async fn scan_keys(
         &self,
         scan: &Scan,
@@ -249,8 +263,8 @@ impl UsageService {
         from: Vec<u8>,
     ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
         let (entity, kind, prefix) = match scan {
-            // Scan the list of records by kind, which covers every record without loading its
-            // content.
+            // Scan the rows with prefix `k`, which list the author's records by kind. They cover
+            // every record but do not contain its content.
             Scan::Author(entity) => (entity, None, b"k".to_vec()),
             Scan::Records(index) => (index, Some(AUTHOR), b"r".to_vec()),
             Scan::Blobs(index) => (index, Some(BLOB), owner.map_or(vec![], |key| key.0.into())),
@@ -268,7 +282,8 @@ impl UsageService {
         Ok(self.entities.read(entity, self.timeout.deadline(), read).await?)
     }
 
-    /// Reads the item that a scanned key names. Returns `None` if it was removed in the meantime.
+    /// Reads the owner, size and age of the record or blob that a key from `scan_keys` refers to.
+    /// Returns `None` if it has been removed since the scan.
     async fn read_item(&self, key: Bytes, entity: EntityId) -> Result<Option<Item>, MosaicError> {
         let read = |txn: &mut Transaction<'_>| match entity.kind {
             BLOB => read_blob(txn, &key),

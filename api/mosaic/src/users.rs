@@ -1,6 +1,8 @@
-//! Decides which records this server stores, based on its users and roles.
+//! Decides which records this server stores, based on its users and on its roles (outbox, inbox,
+//! encryption).
 //!
-//! Mosaic messages do not name a server role, so the role is derived from a record's read access.
+//! A client does not say which role a submitted record is meant for. The server derives the role
+//! from who may read the record.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -35,7 +37,8 @@ const PAGE_SIZE: usize = 1000;
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct MembershipRow {
     since_ms: u64,
-    /// The end of the membership, or `None` if it never expires.
+    /// Time at which the server stops treating this key as an added user, in milliseconds since the
+    /// Unix epoch. `None` means never.
     until_ms: Option<u64>,
 }
 impl Row for MembershipRow {}
@@ -44,8 +47,8 @@ fn users_entity() -> EntityId {
     EntityId::new(USERS, "all").expect("a constant ASCII word is a valid entity key")
 }
 
-/// Returns the users on whose behalf the record could be stored. The server must serve at least one
-/// of them.
+/// Returns the users for whom a server with these roles would store the record: its author, the
+/// users that it notifies, or both. The record is accepted if one of them is a user of this server.
 fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKey> {
     let has_role = |role| roles.contains(&role);
     let (for_author, for_notified) = match record.kind().read_access() {
@@ -85,8 +88,8 @@ impl UserService {
         }
     }
 
-    /// Returns the audience to store a record for, or `None` if this server does not accept the
-    /// record.
+    /// Decides who may read a submitted record once it is stored. Returns `None` if this server
+    /// does not accept the record.
     pub(crate) async fn choose_audience(
         &self,
         client_addr: &ClientAddr,
@@ -98,14 +101,15 @@ impl UserService {
                 InboxPolicy::Private if record.is_readable_by(None) => Audience::Participants,
                 _ => return Ok(Some(Audience::ByKind)),
             };
-            // The inbox policy does not restrict records that are also in their author's outbox on
-            // this server.
+            // The inbox policy restricts only records from outside authors. It does not apply if
+            // this server also stores the author's own publications (the outbox role).
             let is_in_outbox = self.roles.contains(&ServerRole::Outbox)
                 && self.serves_any(&[record.author()]).await?;
             return Ok(Some(if is_in_outbox { Audience::ByKind } else { restricted }));
         }
-        // Accept small key schedules from outside users. Otherwise, their replies signed with a
-        // subkey could not be distinguished from forgeries.
+        // Accept a small key schedule (list of subkeys) even if its author is not a user of this
+        // server. Without it, the server could not verify replies that the author signs with a
+        // subkey.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
@@ -121,7 +125,8 @@ impl UserService {
         self.is_any_added(users).await
     }
 
-    /// Returns `true` if an operator has added one of `users` and that membership has not expired.
+    /// Returns `true` if at least one of `users` is on the operator's list of users for this
+    /// server, and its entry has not expired.
     pub(crate) async fn is_any_added(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
         let any_active = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
             let keys: Vec<_> = users.iter().map(|user| RowRange::single(user.0)).collect();
@@ -139,7 +144,8 @@ impl UserService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let after = ctx.query_param("after").map(|after| parse_user(Some(&after))).transpose()?;
-        // Appending a zero byte starts the scan directly after the cursor key.
+        // To continue after the key `after`, append a zero byte to it. The result is the smallest
+        // key that sorts after it.
         let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
         let page =
             |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
@@ -151,7 +157,8 @@ impl UserService {
             json!({ "key": key(row_key), "since": membership.since_ms / 1000, "until": until })
         };
         let users: Vec<_> = page.iter().map(to_json).collect();
-        // The admin API keeps the policy names of release 0.2.
+        // For compatibility, the response uses the names that release 0.2 had for the user
+        // policies.
         let serves = match self.user_policy {
             UserPolicy::Everyone => "everybody",
             UserPolicy::Allowlist => "added",
@@ -189,7 +196,8 @@ impl UserService {
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// Handles `DELETE users/{key}`, which stops accepting data by or for a user. Stored data is
+    /// Handles `DELETE users/{key}`, which removes a user from the operator's list. If the server
+    /// accepts only listed users, it then rejects new data from or for this user. Stored data is
     /// kept.
     pub(crate) async fn remove_user(
         &self,

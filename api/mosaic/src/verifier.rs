@@ -1,8 +1,11 @@
 //! Verifies record signatures on blocking threads, so that verification does not stall async tasks.
 //!
-//! Each signature is verified separately, and a worker keeps running until the queue is empty. The
-//! number of streams bounds the queue. Each stream submits one record at a time, plus about a dozen
-//! read-ahead records that count against its memory budget.
+//! Records wait in a queue. Each signature is verified separately, and a worker thread keeps
+//! running until the queue is empty.
+//!
+//! The queue needs no limit of its own, because each client stream adds only a few records: the
+//! current one, plus about a dozen that were read ahead. Those count toward the client's memory
+//! budget.
 
 use std::{
     collections::VecDeque,
@@ -15,8 +18,8 @@ use heliograph_mosaic_wire::{InvalidRecord, Record, VerifyingKeyCache};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Number of queued records per worker before another worker starts. Verifying this many takes
-/// about 1 ms.
+/// Number of records per worker thread that may wait for signature verification before another
+/// thread starts. Verifying this many takes about 1 ms.
 const BATCH_SIZE: usize = 16;
 
 type VerifyRequest = (Bytes, oneshot::Sender<Result<Record, InvalidRecord>>);
@@ -51,7 +54,8 @@ impl Verifier {
         rx.await.expect("signature verification only reads bytes and does not panic")
     }
 
-    /// Queues a verification request. Returns `true` if the caller must start a new worker.
+    /// Adds a record to the queue for signature verification. Returns `true` if the caller must
+    /// start another worker thread.
     fn enqueue(&self, request: VerifyRequest) -> bool {
         let mut queue = self.queue.lock();
         queue.pending.push_back(request);
@@ -74,8 +78,8 @@ fn run_worker(queue: &Mutex<Queue>) {
             }
             queue.pending.drain(..count).collect()
         };
-        // A panic affects only the request that caused it. Results are sent together, so the
-        // receiving thread wakes only once.
+        // Catch panics, so that a panic affects only the record that caused it. Verify the whole
+        // batch before sending any result, so that the receiving thread wakes only once.
         let verify = |(bytes, tx): VerifyRequest| {
             let verify = AssertUnwindSafe(|| Record::verify_cached(bytes, &mut last_signer));
             Some((catch_unwind(verify).ok()?, tx))

@@ -43,7 +43,7 @@ struct ImportEntry {
 
 /// Result of importing one device.
 enum ImportOutcome {
-    /// The id is now reserved for the device.
+    /// The device was imported: its id is now reserved for its public key.
     Imported,
     /// The id was already reserved for this key.
     AlreadyImported,
@@ -51,7 +51,8 @@ enum ImportOutcome {
     Rejected(&'static str, String),
 }
 
-/// Imports device ids from a previous gateway.
+/// Admin service that imports device ids and public keys from a MOSA gateway that this cluster
+/// replaces.
 pub(crate) struct ImportService {
     relay: Arc<dyn Auth>,
     timeout: RequestTimeout,

@@ -52,7 +52,7 @@ use crate::{
 const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 /// Interval between checks of whether this node has joined a cluster.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Offset of the host within a challenge, in hex digits.
+/// Position, in hex digits, at which the encoded host name starts in a challenge string.
 const HOST_OFFSET: usize = 64;
 /// HPKE `info` parameter. The client must use the same value.
 const HPKE_INFO: &[u8] = b"heliograph challenge 1";
@@ -92,7 +92,8 @@ fn mark_used(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     let is_first_use = txn.get::<UsedMarker>("")?.is_none();
     if is_first_use {
         txn.put("", &UsedMarker);
-        // Keep the marker for twice the challenge lifetime to allow for clock skew between nodes.
+        // Remember the used challenge for twice its lifetime. A node whose clock is behind may
+        // still consider the challenge valid after the normal lifetime.
         txn.set_timer("over", 2 * CHALLENGE_TTL, &UsedMarker);
     }
     Ok(is_first_use)
@@ -234,7 +235,8 @@ impl ChallengeService {
             b"",
             &mut StdRng::from_seed(seed),
         );
-        // Encryption fails for low-order keys, which would produce a predictable shared secret.
+        // Encryption fails if the client's X25519 public key is a low-order point, because such a
+        // key would produce a predictable shared secret. The result is then `None`.
         Ok(encrypted.ok().map(|(encapsulated, ciphertext)| {
             STANDARD.encode([&encapsulated.to_bytes()[..], &ciphertext].concat())
         }))
@@ -282,7 +284,8 @@ impl ChallengeService {
         (is_configured && self.public_url.is_none()).then(|| authority.host().to_owned())
     }
 
-    /// Builds a challenge from the nonce, the host and a MAC that binds both to the device.
+    /// Builds a challenge string from the nonce, a message authentication code (MAC) and the host.
+    /// The MAC makes the nonce and the host valid only for this device.
     fn build_challenge(
         &self,
         device: &DeviceId,
@@ -304,13 +307,14 @@ impl ChallengeService {
     }
 
     fn gateway_name(&self) -> Result<String, Problem> {
-        // This fails until the node has joined a cluster, so no challenge is issued before then.
+        // Deriving the gateway's name fails until the node has joined a cluster, so the node issues
+        // no challenge before then.
         let name = self.entities.derive_idempotency_key("gateway", "name")?.0;
         let public_uri = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         Ok(match public_uri.as_ref().and_then(Uri::host) {
             Some(host) => host.to_owned(),
-            // Without a public URL, use a name that is unique to this cluster. Clients that know
-            // the name can distinguish this gateway from others.
+            // No public URL is configured, so give the gateway a name that is unique to this
+            // cluster. Clients that know the name can distinguish this gateway from others.
             None => format!("heliograph-{}", hex::encode(&name[..8])),
         })
     }

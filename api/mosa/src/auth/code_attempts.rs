@@ -1,4 +1,4 @@
-//! Rate limit on attempts to enter a recovery code or a link code.
+//! Limits how often a client may submit an account recovery code or a code for linking two devices.
 
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_server::{ClientAddr, Problem, Rate, RateLimiter, RequestContext};
@@ -18,7 +18,8 @@ impl CodeAttemptLimiter {
         Self(RateLimiter::new())
     }
 
-    /// Counts one attempt, and fails if the limit is exceeded.
+    /// Counts one attempt to enter a recovery code or a link code. Fails if the client's IP address
+    /// has made too many attempts for this device.
     pub(crate) fn check(&self, ctx: &RequestContext, device: &DeviceId) -> Result<(), Problem> {
         let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
         self.0.acquire(&(device.clone(), client_addr), CODE_ATTEMPT_RATE, Instant::now()).check()

@@ -19,35 +19,39 @@ use unicode_security::skeleton;
 
 use crate::wire::fields::field_error;
 
-/// Entity kind that records the owner of a skeleton (the normalized form of a device id). The
-/// entity key is the skeleton.
+/// Kind of the stored entities that record which device owns a skeleton. A skeleton is a normalized
+/// form of a device id, which look-alike ids share. The entity key is the skeleton.
 pub(crate) const SKELETON_KIND: EntityKind = EntityKind(15);
-/// Time for which a skeleton stays reserved for a device that has not registered yet. This is many
-/// times longer than a registration can take.
+/// Time for which the normalized form (skeleton) of a device id stays reserved while the device has
+/// not finished registering. This is many times longer than a registration can take.
 const RESERVATION_MS: u64 = 60_000;
-/// Small capitals and the letters that readers take them for. UTS 39 treats most of them as
-/// distinct from ASCII, and uses them as the prototypes of many Cyrillic, Greek and Cherokee
-/// letters.
+/// Unicode small capital letters, and the ASCII letters that they look like, in the same order.
+///
+/// The Unicode standard for look-alike characters (UTS 39) treats most small capitals as distinct
+/// from ASCII. It also maps many Cyrillic, Greek and Cherokee letters to small capitals.
 const SMALL_CAPITALS: (&str, &str) = ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋĸʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡʏᴢ", "abcdefghIjkklmnopqrstuvwyz");
-/// The letter A of each enclosed alphabet that has no compatibility decomposition: negative
-/// circled, negative squared and regional indicator. B to Z follow in order.
+/// The letter A of three Unicode alphabets that Unicode normalization does not convert to ASCII:
+/// negative circled letters, negative squared letters and regional indicators. In each alphabet,
+/// the code points of B to Z follow in order.
 const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 
-/// Row that stores the device that owns a skeleton.
+/// Row that stores which device owns a skeleton, the normalized form that look-alike device ids
+/// share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner(DeviceId);
 impl Row for Owner {}
 
-/// Time at which a skeleton was reserved, in milliseconds since the Unix epoch. Stored under the
-/// row key `since`.
+/// Time at which a device reserved the normalized form (skeleton) of its id, in milliseconds since
+/// the Unix epoch. Stored under the row key `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReservedAt(u64);
 impl Row for ReservedAt {}
 
-/// Reserves a skeleton for `device` and returns `true` on success.
+/// Reserves one skeleton (a normalized form of a device id) for `device`, and returns `true` on
+/// success.
 ///
-/// Fails if another device owns the skeleton, unless that device is in `stale_owners` and its
-/// reservation has expired.
+/// Returns `false` if another device owns the skeleton. As an exception, the skeleton is taken from
+/// an owner that is listed in `stale_owners` and whose reservation has expired.
 fn reserve(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -79,13 +83,14 @@ pub(crate) fn confusable_id_error() -> Problem {
     vec![field_error("device_id", "invalid", detail)].into()
 }
 
-/// Result of the look-alike check for a new device id. Lists former owners of its skeletons that
-/// are not registered.
+/// Result of checking that a new device id does not look like a registered id. Lists the devices
+/// that once reserved a look-alike id but are not registered.
 #[derive(Debug, Default)]
 pub(crate) struct ConfusableCheck {
     stale_owners: Vec<DeviceId>,
-    /// Whether the device must reserve all of its skeletons to register. An imported device already
-    /// has its id, so it reserves only the free ones.
+    /// Whether registration fails if another device owns any normalized form (skeleton) of this
+    /// device's id. An imported device already has its id, so it reserves only the forms that are
+    /// free.
     require_all: bool,
 }
 
@@ -95,26 +100,29 @@ fn to_latin(device: &DeviceId) -> String {
         let mut bytes = [0; 4];
         let mut prototype = skeleton(character.encode_utf8(&mut bytes));
         match (character.is_ascii(), prototype.next(), prototype.next()) {
-            // UTS 39 maps both uppercase I and lowercase l to "l".
+            // The Unicode look-alike table (UTS 39) maps letters that resemble either "I" or "l" to
+            // "l". Use "I" if the original letter is uppercase.
             (false, Some('l'), None) if character.is_uppercase() => 'I',
             (false, Some(ascii), None) if ascii.is_ascii() => ascii,
             _ => character,
         }
     };
     let latin: String = device.as_str().chars().map(latin).collect();
-    // A combining dot above is invisible on i and j, which already have a dot.
+    // Remove the combining dot (U+0307) after i and j. These letters already have a dot, so the
+    // extra dot is invisible.
     latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
 }
 
-/// Returns the id with every character replaced by the ASCII text that it resembles, if any.
+/// Returns the device id with each character replaced by the ASCII text that it resembles. Other
+/// characters are unchanged.
 ///
-/// This catches more than [`to_latin`]: compatibility forms (superscripts, ligatures, circled
-/// letters), small capitals, and look-alikes that carry an accent. Accents themselves are kept.
+/// This replaces more characters than [`to_latin`]: superscripts, ligatures, circled letters, small
+/// capitals, and look-alike letters that have an accent. The accents themselves are kept.
 fn fold_to_ascii(device: &DeviceId) -> String {
     let mut folded = String::new();
     for character in device.as_str().nfkd() {
-        // Ids are compared case-insensitively, so also try the letter's uppercase and lowercase
-        // forms.
+        // Device ids that differ only in case count as look-alikes. So also check whether the
+        // uppercase or lowercase form of this letter resembles ASCII text.
         let ascii = || {
             let cases = character.to_uppercase().chain(character.to_lowercase());
             once(character).chain(cases).find_map(ascii_look_alike)
@@ -136,7 +144,8 @@ fn ascii_look_alike(character: char) -> Option<String> {
         .map(|part| plain_letter(part).unwrap_or(part))
         .collect();
     match prototype.as_str() {
-        // UTS 39 uses "rn" as the prototype of m, and "l" as the prototype of I.
+        // The Unicode look-alike table (UTS 39) maps letters that resemble "m" to "rn", and letters
+        // that resemble "I" to "l". Convert these results back.
         "rn" => Some("m".to_owned()),
         "l" if character.is_uppercase() => Some("I".to_owned()),
         _ => (!prototype.is_empty() && prototype.is_ascii()).then_some(prototype),
@@ -150,10 +159,11 @@ fn plain_letter(character: char) -> Option<char> {
     capitals.chain(enclosed).find_map(|(variant, letter)| (variant == character).then_some(letter))
 }
 
-/// Returns the spellings under which an id is compared with other ids.
+/// Returns two spellings of a device id in which look-alike characters are replaced by Latin
+/// letters. Both are compared with the ids of other devices.
 ///
-/// Release 0.2 stored only the skeletons from [`to_latin`]. They are still checked, so ids
-/// registered by that release stay protected.
+/// Release 0.2 stored only the spelling from [`to_latin`]. That spelling is still checked, so that
+/// ids registered by that release stay protected.
 fn spellings(device: &DeviceId) -> [String; 2] {
     [to_latin(device), fold_to_ascii(device)]
 }
@@ -170,15 +180,17 @@ fn normalize(latin: &str) -> String {
     lowercase.chars().map(letter).collect()
 }
 
-/// Returns the entities for all skeletons of an id.
+/// Returns one entity id for each skeleton of a device id. A skeleton is a normalized form that
+/// look-alike ids share.
 ///
-/// A capital I yields two skeletons, because it can be read as either `i` or `l`. Skeletons too
-/// long for an entity key are skipped, since people do not memorize such ids.
+/// An id with a capital I has two skeletons, because the letter can be read as either `i` or `l`.
+/// Skeletons too long for an entity key are skipped, since people do not memorize such ids.
 fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
     let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
     let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
-    // Reserve skeletons in sorted order. Otherwise, two concurrent registrations could each get one
-    // and both fail.
+    // Sort the normalized ids, so that every registration reserves them in the same order.
+    // Otherwise, two concurrent registrations could each reserve a different one, and both would
+    // fail.
     skeletons.sort();
     skeletons.dedup();
     skeletons
@@ -187,7 +199,7 @@ fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
         .collect()
 }
 
-/// Cluster-wide index of skeletons, used to detect look-alike device ids.
+/// Cluster-wide index of normalized device ids (skeletons), used to detect ids that look alike.
 pub(crate) struct ConfusableIds {
     relay: Arc<dyn DeviceAdmin>,
     entities: Entities,
@@ -198,10 +210,10 @@ impl ConfusableIds {
         Self { relay: cluster.relay.clone(), entities: cluster.entities.clone() }
     }
 
-    /// Rejects a new id that looks like another device's id.
+    /// Rejects a new device id that looks like another device's id.
     ///
-    /// The check is read-only, so a rejected registration leaves no state. Pass the result to
-    /// [`Self::reserve_skeletons`] once the device is admitted.
+    /// This function only reads, so a rejected registration stores nothing. Once the device is
+    /// allowed to register, pass the result to [`Self::reserve_skeletons`].
     pub(crate) async fn check_confusable(
         &self,
         device: &DeviceId,
@@ -212,8 +224,8 @@ impl ConfusableIds {
         {
             return Ok(None);
         }
-        // Devices that registered before skeletons were stored have none, so look up their ids
-        // directly.
+        // Devices that registered before the look-alike index existed are missing from it. To find
+        // them, look up the Latin spellings of the new id as ordinary device ids.
         for spelling in spellings(device) {
             if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
                 && self.relay.device(&plain, deadline).await?.is_some()
@@ -235,10 +247,11 @@ impl ConfusableIds {
         Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
     }
 
-    /// Reserves the device's skeletons so that look-alike ids are rejected from now on.
+    /// Reserves the normalized forms (skeletons) of the device's id, so that look-alike ids are
+    /// rejected from now on.
     ///
-    /// Returns `true` if the device may register. Among concurrent registrations of look-alike ids,
-    /// only one succeeds.
+    /// Returns `true` if the device may register. If look-alike ids register concurrently, only one
+    /// succeeds.
     pub(crate) async fn reserve_skeletons(
         &self,
         device: &DeviceId,

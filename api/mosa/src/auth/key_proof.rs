@@ -86,8 +86,8 @@ impl KeyVerifier {
         }
         let Some(signature) = signature else { return Ok(false) };
         if let Some(challenge) = challenge {
-            // A client that requested a challenge knows what to sign, so an invalid signature is an
-            // error.
+            // A client that requested a challenge was given the exact text to sign. So reject an
+            // invalid signature, instead of treating the request as unsigned.
             let text = self
                 .challenges
                 .validate_challenge(device, challenge)?

@@ -69,8 +69,11 @@ impl PublicKey {
         }
     }
 
-    /// Accepts any 32 bytes except small-order keys, for which signatures can be forged. Bytes that
-    /// are not a curve point are harmless, because no signature verifies against them.
+    /// Creates a public key from 32 raw bytes. Returns `None` for a small-order (weak) Ed25519 key,
+    /// because anyone can forge its signatures.
+    ///
+    /// Bytes that are not a point on the curve are accepted. They are harmless, because no
+    /// signature is valid for them.
     fn from_raw(bytes: [u8; 32]) -> Option<Self> {
         let is_weak = VerifyingKey::from_bytes(&bytes).is_ok_and(|point| point.is_weak());
         (!is_weak).then_some(Self::Raw(bytes))

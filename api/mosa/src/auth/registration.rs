@@ -34,8 +34,8 @@ use crate::{
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
 /// typical body is 500 bytes. The limit is high enough that a 10 kB id gets a specific field error.
 const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
-/// Time for which an id with only unused API keys is guaranteed to stay reserved. `Auth::register`
-/// reserves it for one week, and one hour is subtracted for clock skew.
+/// Time for which a device id is guaranteed to stay reserved if the device never uses any of its
+/// API keys. `Auth::register` reserves the id for one week. One hour is subtracted for clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
 /// Registers devices according to the registration policy.
@@ -85,8 +85,8 @@ impl RegistrationService {
         let recovery_code = recovery_codes::parse_recovery_code(&object, "recovery_code")
             .map_err(|error| vec![error])?;
         let deadline = self.timeout.deadline();
-        // A device with a recovery code has registered before, so it is allowed even if
-        // registration is closed.
+        // When registration is closed, reject new device ids. A request with a recovery code skips
+        // this check, because its device has registered before.
         if policy.registration == RegistrationPolicy::Closed && recovery_code.is_none() {
             let info = self.relay.device(&request.device, deadline).await?;
             if !info.is_some_and(|info| is_id_reserved(&info, self.env.clock.wall_ms())) {
@@ -138,7 +138,8 @@ impl RegistrationService {
         timestamp: &str,
         deadline: Instant,
     ) -> Result<RegistrationProof, Problem> {
-        // Check the API key first, so that a failed lookup does not consume the challenge.
+        // Look up the API key before verifying the signature. Verification uses up the single-use
+        // challenge, which would be wasted if the lookup failed afterward.
         let has_api_key = self.has_valid_api_key(ctx, &request.device, deadline).await?;
         Ok(match (self.key_verifier.verify_signature(request, timestamp).await?, has_api_key) {
             (true, true) => RegistrationProof::Both,
@@ -205,16 +206,18 @@ impl RegistrationService {
             let op = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
             let (idempotency_key, deadline) =
                 (self.entities.new_idempotency_key(), self.timeout.deadline());
-            // If the undo fails, the invitation slot stays used. The client gets the same error
-            // either way.
+            // If undoing the use of the invitation fails, this device still counts toward the
+            // invitation's device limit. The client gets the same registration error in both cases.
             let _ = self.entities.transact(invitation, idempotency_key, deadline, op).await;
         }
         registered
     }
 }
 
-/// Returns `true` if the id is still bound to its public key. An imported or released id has no API
-/// key yet, and its reservation never expires.
+/// Returns `true` if the device id still belongs to its stored public key.
+///
+/// An id that an operator has imported or reassigned has no API key yet. The reservation of such an
+/// id never expires.
 fn is_id_reserved(info: &DeviceInfo, now_ms: u64) -> bool {
     let can_expire = info.is_unused && info.api_keys > 0;
     !can_expire || now_ms.saturating_sub(info.registered_ms) < UNUSED_ID_RESERVATION_MS
@@ -274,7 +277,8 @@ mod tests {
         assert!(!is_id_reserved(&device_info(true, 1), WEEK_MS));
         assert!(
             is_id_reserved(&device_info(true, 1), WEEK_MS / 2),
-            "the id should stay reserved so that the client can retry after a lost response"
+            "the device id should stay reserved, so that a client that lost the registration \
+             response can retry"
         );
         assert!(
             is_id_reserved(&device_info(true, 0), WEEK_MS)

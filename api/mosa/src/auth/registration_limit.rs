@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::codes;
 
-/// Entity kind for the registration counter of one IP address. The key is a keyed hash, so it does
-/// not reveal the address.
+/// Kind of the stored entities that each count the registrations from one IP address. The entity
+/// key is a keyed hash of the address, so it does not reveal the address.
 const REGISTRATION_LIMIT_KIND: EntityKind = EntityKind(16);
 /// Rate limit for registration requests per IP address. The burst lets a village behind one address
 /// register at once. At the sustained rate, claiming every name would take years.
@@ -27,8 +27,8 @@ const REGISTRATION_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 200 };
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
-/// Time at which an address regains its full registration burst, in milliseconds since the Unix
-/// epoch.
+/// Time at which the registration rate limit of an IP address is fully reset, in milliseconds since
+/// the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ResetTime(u64);
 impl Row for ResetTime {}
@@ -74,8 +74,9 @@ impl From<LimitError> for Problem {
     }
 }
 
-/// Returns the reset time after one more registration, and the milliseconds until then. Fails if
-/// that registration would exceed the limit.
+/// Computes when an IP address's rate limit would be fully reset if the address registered one more
+/// device. Returns that time and the milliseconds until then. Fails if the registration would
+/// exceed the limit.
 fn next_reset_time(
     txn: &mut Transaction<'_>,
     rate: RegistrationRate,
@@ -98,7 +99,8 @@ fn next_reset_time(
 fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), LimitError> {
     let (next_ms, remaining_ms) = next_reset_time(txn, rate)?;
     txn.put("", &ResetTime(next_ms));
-    // At the reset time the full burst is available again, so the row can be deleted.
+    // Set a timer that deletes the row when the rate limit is fully reset. From then on, a missing
+    // row means the same.
     txn.set_timer("", Duration::from_millis(remaining_ms), &ResetTime(next_ms));
     Ok(())
 }
@@ -138,7 +140,8 @@ impl RegistrationLimiter {
         }
     }
 
-    /// Counts one registration request against the rate limit of the client's IP address.
+    /// Counts one registration request toward the rate limit of the client's IP address, and fails
+    /// if the limit is exceeded.
     pub(crate) fn check_request_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
         let is_limited = self.relay.client_policy().registrations_per_hour > 0;
         let Some(client_addr) = ctx.client_addr().filter(|_| is_limited) else { return Ok(()) };
@@ -185,7 +188,8 @@ impl RegistrationLimiter {
         rate: RegistrationRate,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        // Check with a read first, so that rejected requests do not write to the Raft log.
+        // Check the rate limit with a read before counting the registration, so that rejected
+        // requests do not write to the Raft log.
         let check_op = |txn: &mut Transaction<'_>| next_reset_time(txn, rate).map(drop);
         self.entities.read(entity, deadline, check_op).await?;
         let consume_op = |txn: &mut Transaction<'_>| consume(txn, rate);

@@ -54,8 +54,8 @@ impl ContactService {
         let (change, response) = if contact.as_str() == POLICY_PATH_SEGMENT && !object.has("state")
         {
             let accept_policy = parse_accept_policy(&object)?;
-            // Approve existing contacts before changing the policy, so that none is rejected in
-            // between.
+            // Approve the caller's existing contacts before changing which senders the caller
+            // accepts. Otherwise, their messages could be rejected between the two steps.
             self.approve_contacts(&owner, parse_written_to(&object)?).await?;
             (
                 ContactChange::SetPolicy(accept_policy),
@@ -139,8 +139,9 @@ impl ContactService {
         Ok(())
     }
 
-    /// Approves a file's recipient as a contact if the sender has auto-approval enabled. For
-    /// messages, the cluster does this itself.
+    /// Adds a file's recipient to the sender's approved contacts, if the sender approves its
+    /// recipients automatically. Ordinary messages do not need this call, because the cluster
+    /// approves their recipients itself.
     pub(crate) async fn auto_approve_recipient(
         &self,
         sender: &Principal,
@@ -169,8 +170,9 @@ fn parse_accept_policy(object: &JsonObject<'_>) -> Result<AcceptPolicy, Problem>
     parse_choice(object, "accept", choices, "must be everybody, known or listed")
 }
 
-/// Parses `written_to`, the devices that the caller has messaged before. The gateway does not track
-/// these while a device accepts all senders.
+/// Parses the `written_to` field, which lists the devices that the caller has sent messages to. The
+/// client supplies this list because the gateway does not record the recipients of a device that
+/// accepts all senders.
 fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, Problem> {
     let (name, expected) = ("written_to", "must be a list of device ids");
     let ids = object.optional::<Vec<String>>(name, expected).map_err(|error| vec![error])?;

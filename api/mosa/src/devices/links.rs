@@ -47,7 +47,7 @@ struct LinkOffer {
     device: DeviceId,
     #[serde(with = "serde_bytes")]
     public_key: [u8; 32],
-    /// Random id that identifies the link on both devices.
+    /// Random id of the link between two devices. Both devices store the same id.
     link_id: u64,
     peer_data: String,
     /// The device that redeemed the code. Only that device may redeem it again.
@@ -101,7 +101,8 @@ fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Pro
     Ok(offer)
 }
 
-/// A device that has proven ownership of its key, with the data to pass to the device being linked.
+/// One of the two devices being linked, after it has proven that it owns its key. Includes the data
+/// to pass to the other device.
 struct LinkParty {
     device: DeviceId,
     public_key: [u8; 32],
@@ -221,12 +222,12 @@ impl LinkService {
         if let Err(error) =
             self.relay.link(&other.device, other.public_key, peer_link, deadline).await
         {
-            // The rollback is best effort. A one-sided link is harmless, because no messages are
-            // copied over it.
+            // Linking the second device failed, so try to remove the link from the first. A failure
+            // here is harmless: messages are copied only if both devices store the link.
             let _ = self.relay.unlink(&device, id, self.timeout.deadline()).await;
             return Err(match error {
-                // The offering device was banned, or its id was reassigned, after it created the
-                // code.
+                // The device that created the link code has since been banned, or its id now
+                // belongs to another key.
                 RelayError::DeviceTaken | RelayError::Banned => codes::LINK_INVALID.into(),
                 error => error.into(),
             });

@@ -108,7 +108,8 @@ impl PushService {
             .read(&subscription_entity(&device), self.timeout.deadline(), read)
             .await?;
         if stored.is_some() && self.entities.has_feature(Feature::OwnerChangeReset) {
-            // Hide a subscription left by a previous owner of the id, because it is no longer used.
+            // The stored push subscription may belong to a previous owner of this device id. Such a
+            // subscription is no longer used, so do not return it.
             let info = self.relay.device(&device, self.timeout.deadline()).await?;
             stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
         }
@@ -193,14 +194,15 @@ impl PushService {
 
     async fn notify_with_retries(&self, device: &DeviceId) {
         for backoff in [Duration::ZERO].into_iter().chain(RETRY_BACKOFFS) {
-            // Sleep before acquiring a permit, so that the backoff does not block other
-            // notifications.
+            // Wait for the retry delay before acquiring a concurrency permit, so that a waiting
+            // retry does not block other push notifications.
             tokio::time::sleep(backoff).await;
             let Ok(_permit) = self.permits.acquire().await else { return };
             match self.try_notify(device).await {
                 Ok(true) => return,
                 Ok(false) => {}
-                // While the cluster is unavailable, the device could not fetch its messages anyway.
+                // Only log a cluster error and continue with the next attempt. While the cluster is
+                // unavailable, a woken device could not fetch its messages anyway.
                 Err(problem) => {
                     tracing::debug!(
                         code = problem.code().as_str(),

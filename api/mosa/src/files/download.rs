@@ -117,7 +117,8 @@ impl DownloadService {
             entity,
             end: AtomicU64::new(range.start),
         });
-        // Read one chunk at a time, so that a slow client does not tie up memory that others need.
+        // Read the file one chunk at a time, so that a slow client does not hold memory that other
+        // clients need.
         let chunks =
             stream::iter(split_range(blobs, range.clone())).then(move |(blob, part, end)| {
                 Arc::clone(&download).read_chunk(blob, part, end, first.take())
@@ -155,7 +156,9 @@ impl DownloadService {
         let all_parts = || split_range(Arc::clone(blobs), range.clone());
         let lost_chunks = self.file_store.lost_chunks.list();
         if !lost_chunks.is_empty() {
-            // Try the lost chunk again, because an operator may have restored it.
+            // If an earlier download found a chunk in this range to be lost, read that chunk now.
+            // The request then fails before the response starts, unless an operator has restored
+            // the chunk.
             let was_lost =
                 all_parts().find(|(blob, part, _)| lost_chunks.contains(&chunk_id(blob, part)));
             read(was_lost).await?;
@@ -164,8 +167,8 @@ impl DownloadService {
         read(first).await
     }
 
-    /// Returns the file if it is addressed to a device linked to `device`. Such a download does not
-    /// count as the recipient's own.
+    /// Returns the file if one of its recipients is linked to `device`, that is, belongs to the
+    /// same user. A download by `device` is not recorded as a download by that recipient.
     async fn find_file_via_link(
         &self,
         entity: &EntityId,
@@ -263,12 +266,13 @@ fn content_disposition(name: &str) -> HeaderValue {
     value.expect("a percent-encoded name is ASCII")
 }
 
-/// Returns the blob's id and the index of the chunk in which `part` begins.
+/// Identifies the stored chunk in which the byte range `part` begins. Returns the id of the blob
+/// (the stored file data) and the chunk's index in that blob.
 fn chunk_id(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
     (blob.id, blob.locate(part).map_or(0, |(index, _)| index))
 }
 
-/// State of one streaming file download.
+/// State of one file download while the file is streamed to the client.
 struct Download {
     store: FileStore,
     /// The caller, whose API key must stay valid during the download.
@@ -292,7 +296,8 @@ impl Download {
         already_read: Option<Bytes>,
     ) -> Result<Bytes, BodyError> {
         let deadline = Instant::now() + CHUNK_READ_TIMEOUT;
-        // A slow download can outlive its API key by hours.
+        // Verify the API key before each chunk. A slow download can continue for hours after its
+        // key was revoked.
         self.store
             .relay
             .verify_principal(&self.principal, deadline)
@@ -322,7 +327,8 @@ impl Download {
 /// Records the download progress when the response ends.
 impl Drop for Download {
     fn drop(&mut self) {
-        // Record aborted downloads too, because the client resumes at or before this offset.
+        // Record the bytes sent even if the download was aborted. A client that resumes starts at
+        // or before the end of these bytes, so the recorded ranges will have no gap.
         let part = self.start..*self.end.get_mut();
         let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
         let (store, entity) = (self.store.clone(), self.entity.clone());

@@ -18,8 +18,10 @@ use crate::wire::message::write_json_string;
 pub(crate) const MAX_FILE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 /// Maximum number of recipients per file.
 const MAX_RECIPIENTS: usize = 256;
-/// Maximum number of disjoint downloaded ranges tracked per recipient, enough for parallel download
-/// managers. Further ranges count as not downloaded, so the file is kept until its normal expiry.
+/// Maximum number of separate byte ranges of a file that are recorded as downloaded, per recipient.
+/// This is enough for download managers that fetch parts in parallel.
+///
+/// Additional ranges count as not downloaded, so the file is kept until its normal expiry.
 const MAX_DOWNLOADED_RANGES: usize = 16;
 /// Time for which a file is kept after all recipients have downloaded it. A connection may drop
 /// during the last bytes, and the client may return days later.
@@ -50,7 +52,7 @@ pub(super) enum FileError {
     /// The file has expired or was cancelled.
     #[error("file has expired")]
     Expired,
-    /// The entity transaction failed.
+    /// The transaction on the stored file failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
@@ -88,7 +90,7 @@ pub(super) struct FileAttributes {
 pub(super) struct UploadProgress {
     pub(super) received_chunks: u32,
     pub(super) is_complete: bool,
-    /// Whether the request was a duplicate that changed nothing.
+    /// Whether the upload request repeated an earlier request and changed nothing.
     pub(super) is_duplicate: bool,
     /// Whether the file now references the blob uploaded with this request.
     pub(super) references_blob: bool,
@@ -172,7 +174,8 @@ pub(super) fn add_chunk(
     }))
 }
 
-/// Returns `true` if this chunk and the stored chunks disagree on whether indexes start at 0 or 1.
+/// Returns `true` if one chunk of the file has index 0 and another has index `total_chunks`.
+/// Clients may number chunks from 0 or from 1, but must not mix the two.
 fn has_index_base_conflict(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -232,9 +235,11 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
     Ok(true)
 }
 
-/// Resets the expiry timer for a new recipient, since completed downloads may have shortened it. A
-/// recipient with a short `max_ttl`, such as an unregistered id, does not extend an addressed
-/// file's lifetime.
+/// Resets the file's expiry timer after a recipient was added. The timer may have been shortened
+/// because all earlier recipients had downloaded the file.
+///
+/// If the file already had recipients, a new recipient with a short `max_ttl` leaves the timer
+/// unchanged. An unregistered device id is an example of such a recipient.
 fn extend_expiry(
     txn: &mut Transaction<'_>,
     file: &FileRow,
@@ -257,7 +262,8 @@ pub(super) struct UnaddressedFile {
     pub(super) recipients: Vec<DeviceId>,
 }
 
-/// Returns the file's details and the devices in `recipients` that are not yet its recipients.
+/// Returns the file's sender and size, and those devices in `recipients` that have not been added
+/// to the file yet.
 pub(super) fn find_new_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[DeviceId],
@@ -272,8 +278,11 @@ pub(super) fn find_new_recipients(
     Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
 }
 
-/// Adds the recipients of messages that share the file's upload id, each with its maximum retention
-/// time. Recipients beyond the limit are ignored.
+/// Adds recipients to a file because its sender sent them a message whose id equals the file's
+/// upload id.
+///
+/// Each recipient is given with the longest time for which data may be kept for it. Once the file
+/// has `MAX_RECIPIENTS`, further recipients are ignored.
 pub(super) fn add_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[(DeviceId, Duration)],
@@ -297,8 +306,8 @@ pub(super) fn add_recipients(
     Ok(())
 }
 
-/// Removes a recipient that does not accept the file's sender. If no recipient remains, the file
-/// expires early.
+/// Removes a recipient from the file because that recipient refuses messages from the file's
+/// sender. If no recipient remains, the file expires early.
 pub(super) fn remove_rejecting_recipient(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
@@ -320,12 +329,13 @@ fn list_recipients(txn: &mut Transaction<'_>) -> Result<Vec<RecipientRow>, TxnEr
     Ok(found.into_iter().map(|(_, row)| row).collect())
 }
 
-/// Returns the time left until the file's latest possible expiry.
+/// Returns the time left until the file's original expiry time. The file may be deleted earlier,
+/// for example after all recipients have downloaded it.
 fn remaining_ttl(txn: &mut Transaction<'_>, file: &FileRow) -> Result<Duration, TxnError> {
     Ok(Duration::from_millis(file.expires_ms.saturating_sub(txn.shard_time()?)))
 }
 
-/// Data needed to notify the remaining recipients of a complete file.
+/// Data needed to announce a fully uploaded file to the recipients that have not been notified yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingNotifications {
     pub(super) sender: DeviceId,
@@ -335,7 +345,8 @@ pub(super) struct PendingNotifications {
     /// File details for the notification, encoded as the members of a JSON object.
     pub(super) extra_fields: String,
     pub(super) recipients: Vec<DeviceId>,
-    /// The sender's upload id, if the sender requested a delivery receipt.
+    /// The id that a delivery receipt for this file refers to, which is the upload id chosen by the
+    /// sender. `None` if the sender requested no receipt.
     pub(super) receipt_for: Option<MessageId>,
     pub(super) bytes: u64,
 }
@@ -400,8 +411,8 @@ pub(super) fn missing_chunks(
         .collect())
 }
 
-/// Returns the file if it is complete and `device` may download it. The flag is `true` if `device`
-/// is a recipient that has not downloaded it yet.
+/// Returns the file if it is fully uploaded and `device` may download it. The returned `bool` is
+/// `true` if `device` is a recipient that has not downloaded the file yet.
 pub(super) fn find_downloadable(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -418,8 +429,8 @@ pub(super) fn list_blobs(txn: &mut Transaction<'_>) -> Result<Vec<Blob>, TxnErro
     Ok(chunks.into_iter().map(|(_, chunk)| chunk.blob).collect())
 }
 
-/// Records that a byte range was sent to a device. Once all recipients have the whole file, its
-/// expiry is shortened.
+/// Records that a byte range of the file was sent to a device. Once all recipients have downloaded
+/// the whole file, the file is set to expire sooner.
 pub(super) fn record_download(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -513,7 +524,8 @@ impl EntityHandler for FileHandler {
             txn.delete(recipient_key(&recipient.device));
         }
         if file.is_cancelled {
-            // Keep only a tombstone, without the file's name, media type or upload id.
+            // Keep a row for the cancelled file for a while, so that a retried upload cannot
+            // recreate it. Erase the file's name, media type and upload id from that row.
             let (name, mime, upload_id) = Default::default();
             txn.put("", &FileRow { name, mime, upload_id, is_cancelled: false, ..file });
             txn.set_timer("over", CANCELLED_TOMBSTONE_TTL, &FileExpired);
@@ -579,7 +591,8 @@ mod tests {
         file.transact(op).map(|(progress, change)| (progress.unwrap(), change))
     }
 
-    /// Marks all pending recipients as notified, and returns each one with its notification fields.
+    /// Marks the file's remaining recipients as notified. Returns the name of each, with the JSON
+    /// fields of its notification message.
     fn notify_recipients(file: &mut TestEntity) -> Vec<(String, String)> {
         let Some(pending) = file.transact(pending_notifications).unwrap().0 else {
             return Vec::new();
@@ -694,7 +707,8 @@ mod tests {
             file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap();
         }
         assert!(!upload(&mut file, &incoming_chunk(0, 2, None)).unwrap().0.is_unaddressed);
-        // Recipients that reject the sender do not keep the file from expiring early.
+        // Remove the recipients one by one, as if they refused the sender. When the last one is
+        // removed, the file is set to expire after one day.
         for (name, expected_days) in [("bob", None), ("carol", Some(1))] {
             let change =
                 file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap().1;
@@ -841,7 +855,7 @@ mod tests {
         file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
 
-        // A file without recipients can be cancelled too.
+        // The sender can also cancel a file that was uploaded without a recipient.
         upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
         assert!(cancel(&mut file, &alice, &bob));
     }

@@ -31,7 +31,8 @@ pub(super) struct FileRow {
     pub(super) mime: String,
     /// Priority of the message that notifies recipients of the file.
     pub(super) priority: Priority,
-    /// Expiry time of the file, in shard time, which is not affected by wall-clock jumps.
+    /// Expiry time of the file in milliseconds, measured by the shard's replicated clock. That
+    /// clock does not follow jumps of the wall clock.
     pub(super) expires_ms: u64,
     /// Whether the file is being deleted.
     pub(super) is_deleting: bool,

@@ -87,8 +87,8 @@ impl SentFiles {
                 let (idempotency_key, deadline) =
                     (self.entities.new_idempotency_key(), self.timeout.deadline());
                 if self.entities.transact(&file, idempotency_key, deadline, op).await? {
-                    // Cancel the notification again, because it may have been sent since the first
-                    // attempt.
+                    // Cancel the message that announces the file a second time. An upload may have
+                    // sent that message after the first cancellation.
                     cancel().await?;
                     status = Some(MessageStatus::Cancelled);
                 }

@@ -42,7 +42,8 @@ const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
 /// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
 
-/// Messages of one sender that may match files, as pairs of file id and recipient.
+/// Messages of one sender for which a file with the same id may be uploaded. Each entry holds the
+/// id that the file would have, and the message's recipient.
 pub(super) type MatchCandidates = VecDeque<(FileId, DeviceId)>;
 
 /// Error that occurs while storing a chunk's blob or adding it to the file.
@@ -106,10 +107,11 @@ impl BlobListCache {
     }
 }
 
-/// Chunks that recently failed to download because all copies are lost, by blob id and chunk index.
+/// File chunks that recently failed to download because all copies are lost. Each entry holds a
+/// blob id and a chunk index.
 ///
-/// A response that has already started can only be aborted. When the client retries, the chunk is
-/// found here and the client gets a proper error.
+/// Once an HTTP response has started, the server can only abort it and cannot send an error status.
+/// When the client retries, the server finds the chunk in this list and returns an error status.
 #[derive(Default)]
 pub(crate) struct LostChunks(Mutex<VecDeque<([u8; 16], u32)>>);
 
@@ -156,7 +158,8 @@ impl FileStore {
         let found: Arc<[Blob]> =
             self.entities.read(entity, self.deadline(), list_blobs).await?.into();
         if found.iter().map(|blob| blob.bytes).sum::<u64>() != file.bytes {
-            // The file expired after its main row was read.
+            // The chunks do not add up to the file's size, so the file expired after the caller
+            // read its metadata.
             return Err(codes::NOT_FOUND.into());
         }
         self.blob_list_cache.insert(etag, &found);
@@ -223,8 +226,8 @@ impl FileStore {
         Ok(added?)
     }
 
-    /// Checks quotas before a chunk is stored, using the same rules as for messages. Returns the
-    /// maximum retention time.
+    /// Checks the storage quotas before a file chunk is stored, using the same rules as for
+    /// messages. Returns the longest time for which the file may be kept.
     ///
     /// `is_stored` is `true` if the chunk is already stored and the request only updates the file's
     /// attributes.
@@ -277,8 +280,8 @@ impl FileStore {
                 incoming.is_new_device && self.entities.has_feature(Feature::RuntimeSettings);
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
             match self.entities.transact(file, idempotency_key, self.deadline(), op).await {
-                // The shard's voters changed during the upload, so finish it again on the new
-                // replicas.
+                // The shard's voting replicas changed during the upload. Repeat the last step of
+                // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
                 added => return Ok(added?.expect("`add_chunk` returns progress when given a blob")),
             }
@@ -339,7 +342,8 @@ impl FileStore {
             let message = NewMessage {
                 sender: sender.clone(),
                 is_new_device,
-                // The recipient was already approved as a contact during the upload.
+                // No automatic approval is needed here. The upload request already added the
+                // recipient to the sender's approved contacts.
                 auto_approves_contacts: false,
                 recipient: recipient.clone(),
                 message_id: message_id.clone(),
@@ -368,7 +372,8 @@ impl FileStore {
         result
     }
 
-    /// Assigns a file without recipients to the recipients of messages that share its upload id.
+    /// Finds the recipients of a file that was uploaded without any. If the sender has sent
+    /// messages whose id equals the file's upload id, their recipients are added to the file.
     async fn match_unaddressed_file(
         &self,
         file: &EntityId,
@@ -383,8 +388,9 @@ impl FileStore {
             self.entities
                 .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
                 .await?;
-            // Read again to catch messages recorded in the meantime. Later messages will find the
-            // registered file.
+            // Look for matching messages again, because some may have been recorded while the file
+            // was being registered. Messages recorded after this point will find the file
+            // themselves.
             recipients = self.entities.read(&entity, self.deadline(), register_op).await?.1;
         }
         match recipients.is_empty() {
@@ -393,8 +399,9 @@ impl FileStore {
         }
     }
 
-    /// Records messages from a sender of unaddressed files. Returns the files that match them, each
-    /// with its recipients.
+    /// Records messages from a sender that uploads files without naming a recipient. Returns the
+    /// uploaded files that have the same id as one of the messages, each with the recipients of
+    /// those messages.
     pub(super) async fn match_messages(
         &self,
         sender: &DeviceId,
@@ -416,7 +423,8 @@ impl FileStore {
         Ok(files)
     }
 
-    /// Adds the recipients whose quota allows the file, and notifies them if it is complete.
+    /// Adds each of the recipients to the file, if that recipient's quota has room for it. If the
+    /// file is fully uploaded, also notifies the recipients.
     ///
     /// # Errors
     /// Fails if any recipient cannot be added or notified. A retryable error takes precedence over
@@ -436,7 +444,8 @@ impl FileStore {
         for recipient in recipients {
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
-                // The file was already counted against the quota for new devices during the upload.
+                // Skip the quota for newly registered senders, because the file was already counted
+                // toward it during the upload.
                 is_new_device: false,
                 recipient: Some(recipient.clone()),
                 bytes,
@@ -459,8 +468,8 @@ impl FileStore {
     }
 }
 
-/// Returns the retryable error if there is one, so that a permanent failure for one recipient does
-/// not stop retries for another.
+/// Chooses which of two errors to report, preferring one that can be retried. A permanent failure
+/// for one recipient of a file must not stop the retries for another recipient.
 fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(), Problem> {
     match previous {
         Err(previous) if previous.retry_after_seconds().is_some() => Err(previous),
@@ -564,7 +573,8 @@ mod tests {
     #[tokio::test]
     async fn concurrent_uploads_of_one_chunk_leave_one_blob() {
         let fixture = Fixture::new();
-        // Block blob writes so that all uploads start before any is committed.
+        // Pause writes to the blob store, so that all six uploads start before any of them is
+        // committed.
         let guard = fixture.blobs.write_gate.write().await;
         let file = file(0);
         let sent = (0..6).map(|number| {
@@ -696,7 +706,8 @@ mod tests {
         let matcher = UploadMatcher::new(store.clone());
         matcher.refresh_senders().await;
         let start = Instant::now();
-        // The large file exceeds the mailbox quota of an unregistered id.
+        // Address the 2 MiB file to an unregistered device id, whose mailbox quota is too small for
+        // it. This must not delay the small file for carol.
         matcher.on_message_sent(&alice, (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
         matcher.on_message_sent(&alice, (&uploads[1].0, &device("carol")));

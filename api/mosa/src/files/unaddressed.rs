@@ -1,8 +1,11 @@
-//! Replicated state for matching unaddressed files (uploaded without a recipient) with messages.
+//! Replicated state that finds the recipients of unaddressed files, which are files uploaded
+//! without a recipient. Such a file goes to the recipient of the message that has the same id.
 //!
-//! Each sender of such files has an entity with its recent files and messages. All nodes watch a
-//! list of these senders. A message's recipient is encrypted with a key derived from the matching
-//! file's id, so it is unreadable unless that file is uploaded.
+//! Each sender of unaddressed files has an entity that stores its recent files and messages. All
+//! nodes watch a list of these senders.
+//!
+//! The recipient of each message is stored encrypted, with a key derived from the id of the
+//! matching file. The recipient is therefore unreadable unless that file is uploaded.
 
 use std::time::Duration;
 
@@ -18,19 +21,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::entity_list::scan_list;
 
-/// Entity kind of the single entity that lists the senders of unaddressed files.
+/// Kind of the one stored entity that lists all devices that upload files without naming a
+/// recipient.
 const SENDER_LIST_KIND: EntityKind = EntityKind(18);
-/// Entity kind that stores one sender's unaddressed files and recent messages.
+/// Kind of the stored entities that each hold, for one sender, the files uploaded without a
+/// recipient and the recently sent messages.
 const SENDER_UPLOADS_KIND: EntityKind = EntityKind(17);
-/// Maximum number of listed senders. When the list is full, the oldest entry is evicted. That
-/// sender is listed again on its next upload.
+/// Maximum size of the list of devices that upload files without naming a recipient. When the list
+/// is full, the oldest entry is evicted. That device is listed again on its next upload.
 const MAX_LISTED_SENDERS: usize = 4_096;
-/// Minimum time between updates of a sender's list entry, in milliseconds.
+/// Minimum time, in milliseconds, between updates of a device's entry in the list of devices that
+/// upload files without naming a recipient.
 const RELIST_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
-/// Maximum number of files, and of messages, tracked per sender. At the limit, the oldest is
-/// evicted.
+/// Maximum number of files without a recipient that are remembered per sender. The same limit
+/// applies separately to the sender's recent messages. At the limit, the oldest entry is evicted.
 pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
-/// Time without new files or messages after which a sender's rows are deleted.
+/// Time after which the remembered files and messages of an inactive sender are deleted. Each new
+/// file or message restarts the timer.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Key range of the sender list's rows, whose keys are hex digits.
@@ -38,16 +45,18 @@ const SENDER_RANGE: [&str; 2] = ["", "g"];
 /// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
 /// '/'.
 const FILE_RANGE: [&str; 2] = ["f/", "f0"];
-/// Key range of the message rows. [`RecipientCipher`] derives their keys from the matching file's
-/// id.
+/// Key range of the rows that store a sender's recent messages. [`RecipientCipher`] derives each
+/// row key from the id of the file that would match the message.
 const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 
-/// Time at which a row was recorded, in milliseconds since the Unix epoch.
+/// Time at which a file, message or sender was stored for matching files with messages, in
+/// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
 impl Row for RecordedAt {}
 
-/// Row for a sent message that may match an unaddressed file.
+/// Row that remembers a sent message, in case its sender uploads a file with the same id and no
+/// recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SentMessageRow {
     nonce: [u8; NONCE_LEN],
@@ -58,8 +67,8 @@ struct SentMessageRow {
 }
 impl Row for SentMessageRow {}
 
-/// Cipher for message recipients, keyed by the matching file's id. That id is not stored anywhere
-/// until the file is uploaded.
+/// Encrypts the stored recipient of a message. The key is derived from the id of the file that
+/// would match the message. That file id is not stored anywhere until the file is uploaded.
 struct RecipientCipher([u8; 32]);
 
 impl RecipientCipher {
@@ -70,7 +79,8 @@ impl RecipientCipher {
         ))
     }
 
-    /// Returns the key range of the message rows that match this file id.
+    /// Returns the range of row keys that holds the messages with the same id as this cipher's
+    /// file.
     fn key_range(&self) -> [String; 2] {
         let prefix = blake3::keyed_hash(&self.0, b"").to_hex();
         [
@@ -85,8 +95,8 @@ impl RecipientCipher {
         )
     }
 
-    /// Returns the row key and the encrypted row for a message to `recipient`. Encryption is
-    /// deterministic, with a distinct nonce for each recipient.
+    /// Encrypts `recipient` and returns the key and value of the row that remembers the message.
+    /// Encryption is deterministic, with a distinct nonce for each recipient.
     fn encrypt(&self, recipient: &DeviceId, recorded_at: RecordedAt) -> (String, SentMessageRow) {
         let hash = blake3::keyed_hash(&self.0, recipient.as_str().as_bytes());
         let nonce = *hash.as_bytes().first_chunk().expect("a BLAKE3 hash is longer than a nonce");
@@ -113,18 +123,21 @@ impl RecipientCipher {
     }
 }
 
-/// Empty entity message. It adds a sender to the sender list, and also serves as a sender's idle
-/// timer.
+/// Internal message without content, which has two uses. Sent to the list of devices that upload
+/// files without a recipient, it adds a device. As a timer message, it deletes the rows of an
+/// inactive device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Signal;
 impl Row for Signal {}
 
-/// Returns the id of the entity that lists the senders of unaddressed files.
+/// Returns the id of the entity that lists all devices that upload files without naming a
+/// recipient.
 pub(crate) fn sender_list_entity() -> EntityId {
     EntityId::new(SENDER_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// Returns the id of the entity that stores a sender's unaddressed files and recent messages.
+/// Returns the id of the entity that stores a sender's recent messages and the files that it
+/// uploaded without a recipient.
 pub(super) fn uploads_entity(sender: &DeviceId) -> EntityId {
     EntityId::for_device(SENDER_UPLOADS_KIND, sender)
 }
@@ -134,14 +147,14 @@ pub(super) fn sender_key(sender: &str) -> String {
     blake3::hash(sender.as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// Returns the keys of all senders in the sender list.
+/// Returns the hashed ids of all devices that are known to upload files without naming a recipient.
 pub(super) fn list_senders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
     let entries = scan_list::<RecordedAt>(txn, SENDER_RANGE, usize::MAX)?;
     Ok(entries.into_iter().map(|(key, _)| key).collect())
 }
 
-/// Registers a file that has no recipient. Returns whether the file is new, and the recipients of
-/// matching messages.
+/// Remembers a file that was uploaded without a recipient. Returns whether the file is new, and the
+/// recipients of the sender's messages that have the same id.
 pub(super) fn register_file(
     txn: &mut Transaction<'_>,
     file: &str,
@@ -167,8 +180,10 @@ pub(super) fn register_file(
     Ok((is_new, recipients.collect::<Result<_, _>>()?))
 }
 
-/// Records sent messages, each given as its matching file id and its recipient. Returns the indexes
-/// of the messages that match a registered file.
+/// Remembers sent messages, so that files uploaded without a recipient can be matched with them.
+/// Each message is given as the id that its file would have, and its recipient.
+///
+/// Returns the indexes of the messages whose file is already known.
 pub(super) fn record_messages(
     txn: &mut Transaction<'_>,
     messages: &[(String, DeviceId)],
@@ -194,7 +209,8 @@ pub(super) fn record_messages(
     Ok(matched)
 }
 
-/// Deletes the oldest row in a key range if the range has reached `capacity`.
+/// Deletes the oldest row between the keys `from` and `to` if there are at least `capacity` rows
+/// between them.
 fn evict_oldest_if_full<T: Row>(
     txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
@@ -210,7 +226,8 @@ fn evict_oldest_if_full<T: Row>(
     Ok(())
 }
 
-/// Entity handler that deletes a sender's tracked files and messages after the idle timeout.
+/// Timer handler that forgets a sender's recent files and messages after the sender has been
+/// inactive for `IDLE_TTL`.
 pub(crate) struct SenderUploadsHandler;
 
 impl EntityHandler for SenderUploadsHandler {
@@ -234,7 +251,7 @@ impl EntityHandler for SenderUploadsHandler {
     }
 }
 
-/// Entity handler that adds senders of unaddressed files to the sender list.
+/// Handler that adds a device to the list of devices that upload files without naming a recipient.
 pub(crate) struct SenderListHandler;
 
 impl EntityHandler for SenderListHandler {

@@ -1,7 +1,8 @@
-//! Quota for files sent to an unregistered device id.
+//! Quota for files sent to a device id that is not registered.
 //!
-//! A mailbox only sees the small messages that announce files. This module adds up the file sizes,
-//! so that the total stays within the quota for unregistered ids.
+//! The recipient's mailbox holds only the small messages that announce files, so its quota does not
+//! cover the files. This module adds up the file sizes and keeps the total within the quota for
+//! unregistered ids.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,17 +18,19 @@ use serde::{Deserialize, Serialize};
 
 use super::store::FileStore;
 
-/// Entity kind that tracks the files waiting for one unregistered id. The key is a keyed hash, so
-/// it does not reveal the id.
+/// Kind of the stored entities that each list the files waiting for one unregistered device id. The
+/// entity key is a keyed hash of the device id, so it does not reveal the id.
 const UNREGISTERED_QUOTA_KIND: EntityKind = EntityKind(19);
-/// Maximum number of files per unregistered id. This many entries use about one sixth of the
-/// maximum row size.
+/// Maximum number of files that may wait for one unregistered device id. All of them are listed in
+/// one row, which then has about one sixth of the maximum row size.
 const MAX_FILES: usize = 256;
-/// Maximum number of quota checks for a file that races with other uploads. It equals the default
-/// number of messages that may wait for an unregistered id.
+/// Maximum number of times that a file's quota check is repeated because other files for the same
+/// recipient were added concurrently. It equals the default number of messages that may wait for an
+/// unregistered device id.
 const MAX_ATTEMPTS: usize = 32;
 
-/// Sizes in bytes of the files counted against the quota, by file id.
+/// Sizes in bytes, by file id, of the files that count toward the quota of one unregistered device
+/// id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ChargedFiles(BTreeMap<String, u64>);
 impl Row for ChargedFiles {}
@@ -37,8 +40,10 @@ impl Row for ChargedFiles {}
 struct FileExpired(String);
 impl Row for FileExpired {}
 
-/// Counts a file against the quota for the `retention` period. Returns `false` without counting it
-/// if another file was added since `checked` was read.
+/// Counts a file toward its unregistered recipient's quota for the `retention` period.
+///
+/// `checked` is the list of files that the caller used to check the quota. If another file has been
+/// added since then, returns `false` and changes nothing.
 fn try_charge(
     txn: &mut Transaction<'_>,
     (file, bytes): (&str, u64),
@@ -65,7 +70,8 @@ fn release(txn: &mut Transaction<'_>, file: &str) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Entity handler that releases an unregistered id's quota when a file expires.
+/// Timer handler that stops counting an expired file toward the quota of its unregistered
+/// recipient.
 pub(crate) struct UnregisteredQuota;
 
 impl EntityHandler for UnregisteredQuota {
@@ -84,11 +90,11 @@ impl EntityHandler for UnregisteredQuota {
 }
 
 impl FileStore {
-    /// Counts a complete file against its recipient's quota for up to `ttl`, if the recipient is
-    /// unregistered. Cancelling the file does not release the quota.
+    /// If the recipient's device id is not registered, counts a fully uploaded file toward that
+    /// recipient's quota for up to `ttl`. A cancelled file still counts until then.
     ///
     /// # Errors
-    /// Returns the same problem as for a message that exceeds the mailbox quota.
+    /// Returns the same error as for a message that exceeds the mailbox quota.
     pub(super) async fn charge_unregistered_quota(
         &self,
         file: &EntityId,

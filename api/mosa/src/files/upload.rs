@@ -148,8 +148,8 @@ impl UploadService {
         let chunk = IncomingChunk {
             sender,
             is_new_device,
-            // The notification uses the file id, because the sender may use the upload id for its
-            // own message.
+            // The message that announces the file gets the file id as its message id. It cannot use
+            // the upload id, because the sender may send its own message with that id.
             message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
             upload_id,
             total_chunks,
@@ -231,8 +231,8 @@ struct UploadRequest {
     attributes: FileAttributes,
 }
 
-/// Parses the common upload fields. `errors` holds the errors already found in the endpoint's own
-/// fields.
+/// Parses the JSON fields that single-request uploads and chunked uploads have in common. `errors`
+/// holds the validation errors that the caller has already found in the other fields.
 fn parse_upload(
     object: &JsonObject<'_>,
     data: &'static str,

@@ -1,11 +1,12 @@
 //! Finds the recipients of files that were uploaded without one.
 //!
-//! Standard MOSA clients upload chunks and send a message with the same id, in either order. The
-//! message's recipient also receives the file.
+//! A standard MOSA client uploads a file's chunks and sends a message with the same id, in either
+//! order. The message's recipient also receives the file.
 //!
-//! Messages are recorded in the cluster ([`super::unaddressed`]) only for senders known to upload
-//! such files, so other messages cost nothing extra. Each node also buffers recent messages from
-//! other senders, which may be listed a moment later.
+//! The cluster records messages for this purpose ([`super::unaddressed`]) only if their sender is
+//! known to upload such files, so other messages cost nothing extra. Each node also keeps the
+//! recent messages of other senders in memory, because such a sender may start an upload a moment
+//! later.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -31,7 +32,8 @@ use super::{
 /// Maximum number and age of the recent messages that a node buffers.
 const MAX_RECENT_MESSAGES: usize = 16 * 1024;
 const RECENT_MESSAGE_TTL: Duration = Duration::from_secs(10 * 60);
-/// Total time to retry matching a message with a file, and the initial and maximum backoff.
+/// Total time for which the node retries giving a file to the recipient of the message with the
+/// same id. The next two constants are the initial and maximum delay between attempts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -49,20 +51,23 @@ pub(super) fn chunked_file_id(
 /// A buffered message: its sender, its id and recipient, and its arrival time.
 type RecentMessage = (DeviceId, (MessageId, DeviceId), Instant);
 
-/// Per-node state for matching sent messages with files that have no recipient.
+/// Gives files that were uploaded without a recipient to the recipient of the message with the same
+/// id. Each node has one instance.
 pub(crate) struct UploadMatcher {
     store: FileStore,
-    /// Keys of the senders known to upload files without a recipient.
+    /// Hashed ids of the devices that are known to upload files without naming a recipient.
     tracked_senders: Mutex<HashSet<String>>,
-    /// Recent messages from senders that are not tracked yet.
+    /// Recent messages from devices that are not in `tracked_senders`, kept in case such a device
+    /// uploads a file with the same id.
     recent: Mutex<VecDeque<RecentMessage>>,
     pending: Arc<PendingMatches>,
 }
 
-/// Messages that still have to be recorded in the cluster, by sender.
+/// Sent messages, grouped by sender, that are waiting to be recorded in the cluster so that they
+/// can be matched with uploaded files.
 ///
-/// One task per sender records them in batches, which avoids conflicting transactions. A full queue
-/// drops its oldest message, as the cluster would.
+/// One task per sender records the messages in batches, which avoids conflicting transactions. If a
+/// sender's queue is full, its oldest message is dropped. The cluster would drop that message too.
 #[derive(Default)]
 struct PendingMatches(Mutex<BTreeMap<DeviceId, (MatchCandidates, Arc<Notify>)>>);
 
@@ -95,8 +100,8 @@ impl PendingMatches {
         sender: DeviceId,
         notify: Arc<Notify>,
     ) {
-        // Use one task per file, up to a limit, so that a recipient with a full mailbox does not
-        // delay other files.
+        // Add the recipients of each file in a separate task, up to a limit. A recipient with a
+        // full mailbox then does not delay the sender's other files.
         let mut tasks = JoinSet::new();
         loop {
             while tasks.try_join_next().is_some() {}
@@ -170,8 +175,8 @@ impl UploadMatcher {
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        // Hold the lock until the message is buffered, so that a concurrent `refresh_senders`
-        // cannot miss it.
+        // Hold the `tracked_senders` lock until the message is in `recent`. Otherwise, a concurrent
+        // `refresh_senders` could add the sender without seeing this message.
         let tracked_senders = self.tracked_senders.lock();
         if !tracked_senders.is_empty() && tracked_senders.contains(&sender_key(sender.as_str())) {
             return self.pending.add(&self.store, sender, (message_id, recipient));
@@ -183,14 +188,15 @@ impl UploadMatcher {
         recent.push_back((sender.clone(), (message_id.clone(), recipient.clone()), Instant::now()));
     }
 
-    /// Reloads the sender list and processes the buffered messages of newly listed senders.
+    /// Reloads the list of devices that upload files without naming a recipient. The recent
+    /// messages of each newly listed device are then matched with its files.
     pub(crate) async fn refresh_senders(&self) {
         let store = &self.store;
         let current: HashSet<String> = loop {
             match store.entities.read(&sender_list_entity(), store.deadline(), list_senders).await {
                 Ok(names) => break names.into_iter().collect(),
-                // Keep retrying, because there may be no further change notification for this
-                // update.
+                // Retry until the sender list has been read. This function runs only when the list
+                // changes, so giving up could leave the node with an outdated list.
                 Err(_) => tokio::time::sleep(INITIAL_BACKOFF).await,
             }
         };

@@ -90,7 +90,7 @@ impl EntityHandler for FileUsageHandler {
             return Ok(());
         }
         if txn.get::<Marker>(BANNED_KEY)?.is_some() {
-            // The upload was in flight when the sender was banned, so delete the file now.
+            // The sender was banned while this file was being uploaded, so delete the file now.
             txn.send_to_entity(&message.from, &FileExpired);
         } else if !is_tracked {
             txn.put(row_key, &Marker);

@@ -14,7 +14,8 @@ use crate::{
     },
 };
 
-/// Builds the messages that the cluster stores, and matches them with uploaded files.
+/// Converts send requests into the messages that the cluster stores. Also reports each message to
+/// `UploadMatcher`, in case its sender uploads a file with the same id.
 pub(crate) struct MessageBuilder {
     entities: Entities,
     env: Env,
@@ -39,7 +40,8 @@ impl MessageBuilder {
     ) -> NewMessage {
         self.upload_matcher.on_message_sent(&sender.device, (&message_id, &request.recipient));
         let mut metadata = MessageMetadata::default();
-        // Nodes without this feature would treat the metadata as part of the content.
+        // Store the sender's extra fields only if all nodes support message metadata. Older nodes
+        // would deliver the metadata as part of the content.
         if !request.extra_fields.is_empty() && self.entities.has_feature(Feature::MessageMetadata) {
             metadata.extra_fields = request.extra_fields.into();
         }

@@ -2,10 +2,12 @@
 
 use heliograph_cluster_api::model::{PRIORITY_COUNT, Priority};
 
-/// A device's read position in its mailbox. Its text form is used as the `Last-Event-ID`.
+/// A device's read position in its mailbox. Server-Sent Events use its text form as the
+/// `Last-Event-ID`.
 ///
-/// Holds the last sequence number received at each priority, lowest priority first, and the
-/// acceptance time of the newest message.
+/// For each priority, from lowest to highest, the cursor holds the sequence number of the last
+/// message received. It also holds the time at which the cluster accepted the newest of those
+/// messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     last_seqs: [u64; PRIORITY_COUNT],
@@ -32,10 +34,10 @@ impl Cursor {
         format!("{}.{last_seqs}", self.latest_accepted_ms)
     }
 
-    /// Advances the cursor past a message. Returns `true` if the device has not received it before.
+    /// Advances the cursor past a message. Returns `true` if the message is new to the device.
     ///
-    /// Sequence numbers can repeat after a restore from backup, so a message with a later
-    /// acceptance time also counts as new.
+    /// Sequence numbers can repeat after a restore from backup. A message therefore also counts as
+    /// new if the cluster accepted it later than all messages received so far.
     pub(crate) fn advance(&mut self, priority: Priority, seq: u64, accepted_ms: u64) -> bool {
         let last_seq = &mut self.last_seqs[usize::from(priority.level())];
         let is_new = seq > *last_seq || accepted_ms > self.latest_accepted_ms;

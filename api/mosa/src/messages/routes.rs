@@ -37,8 +37,9 @@ pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(60);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(55);
 /// Maximum bytes of content in one receive response. Remaining messages go in the next response.
 const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
-/// Interval at which a long poll checks for higher-priority messages while the device has
-/// unacknowledged ones. The cluster can only wait for messages after a single position.
+/// Interval at which a long poll checks for new higher-priority messages while the mailbox holds
+/// unacknowledged messages. The cluster can wait only for messages after one position in the
+/// mailbox, so it would miss messages inserted before that position.
 const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends, receives, acknowledges and cancels messages over REST.
@@ -130,7 +131,8 @@ impl MessageService {
         let is_long_poll = !options.wait.is_zero();
         let deadline = Instant::now() + options.wait + self.timeout.0;
         let messages = tokio::select! {
-            // Return available messages even if the poll is being cancelled at the same time.
+            // Check the branches in order, so that fetched messages are returned even if the long
+            // poll is cancelled at the same moment.
             biased;
             messages = self.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
             () = poll.cancelled(), if is_long_poll => Vec::new(),
@@ -175,8 +177,8 @@ impl MessageService {
                 return Ok(messages);
             }
             if options.after.is_none() {
-                // Restart from the front of the mailbox. One message is enough to detect new
-                // higher-priority messages.
+                // The next read starts again at the front of the mailbox. Reading one message is
+                // enough to see whether a message with a higher priority has arrived.
                 options.limit = 1;
             }
         }

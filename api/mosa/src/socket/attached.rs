@@ -19,14 +19,16 @@ use super::send_queue::{AttachedDevice, SendQueue, StalledDevice};
 
 /// Maximum number of devices attached to one connection, enough for a village on one uplink.
 pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
-/// Delivery window of each attached device. It is small because the devices share one connection,
-/// and one device's backlog must not delay the others.
+/// Limit on the messages and bytes that may wait to be written for each device on a shared
+/// WebSocket connection. The limit is small so that one device's backlog does not delay the other
+/// devices.
 const ATTACHED_WINDOW: DeliveryWindow = DeliveryWindow { messages: 16, bytes: 64 * 1024 };
 /// Estimated memory use of one attached device, in bytes.
 const ATTACHMENT_BYTES: usize = 2 * 1024;
 /// Estimated memory use of tracking one unacknowledged message, in bytes.
 const UNACKED_ENTRY_BYTES: usize = 192;
-/// Number of stalled devices that resume delivery together, and the delay between such batches.
+/// How delivery restarts for devices that were paused by a full send queue: the number of devices
+/// per batch, and the delay between batches.
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
 /// Minimum time for which delivery pauses when the memory budget for clients is exhausted.
 const MEMORY_PRESSURE_BACKOFF: Duration = Duration::from_secs(2);
@@ -47,13 +49,14 @@ impl PushSink for AttachedSink {
     }
 }
 
-/// Lock that keeps a device's messages in order while they wait for its bandwidth limit.
+/// Lock that keeps the messages sent by one device in order while the device's bandwidth limit
+/// delays them.
 pub(super) type SendLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Time for which a device counts as an active sender after sending a message.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// An attached device and its mailbox session.
+/// A device that has joined a shared WebSocket connection, with its subscription to its mailbox.
 #[derive(Clone)]
 pub(super) struct Attachment {
     pub(super) attached: Arc<AttachedDevice>,
@@ -72,17 +75,19 @@ pub(super) struct AttachedDevices {
     devices: HashMap<DeviceId, AttachmentState>,
     /// Memory reservation for the attachments and the deferred frame.
     reservation: MemoryReservation,
-    /// Messages that are in the send buffer but not yet written to the socket.
+    /// Mailbox session and position of each message that is in the send buffer but not yet written
+    /// to the socket.
     unwritten: Vec<(Arc<dyn Session>, (Priority, u64))>,
     /// Number of `attach` requests in progress.
     pub(super) pending_attaches: usize,
     /// A frame received while `attach` requests were in progress. It is deferred because it may
     /// refer to those devices.
     deferred: Option<Box<str>>,
-    /// Send lock of the connection's own device.
+    /// Lock that keeps messages in order while a bandwidth limit delays them. This lock is for the
+    /// device that opened the connection.
     send_lock: SendLock,
-    /// Devices that have sent a message in the current activity window, which began at
-    /// `window_start`.
+    /// Devices on this connection that have sent a message since `window_start`. The set is cleared
+    /// after each `ACTIVITY_WINDOW`.
     active_senders: HashSet<Option<DeviceId>>,
     window_start: Option<Instant>,
     previous_active_count: usize,
@@ -103,7 +108,8 @@ impl AttachedDevices {
         }
     }
 
-    /// Returns the send lock of an attached device, or of the connection's own device for `None`.
+    /// Returns the lock that keeps a device's messages in order while a bandwidth limit delays
+    /// them. Pass `None` for the device that opened the connection.
     pub(super) fn send_lock(&self, device: Option<&DeviceId>) -> SendLock {
         let state = device.and_then(|device| self.devices.get(device));
         Arc::clone(state.map_or(&self.send_lock, |state| &state.send_lock))
@@ -132,7 +138,8 @@ impl AttachedDevices {
         self.deferred.is_some()
     }
 
-    /// Takes the deferred frame if no `attach` request is in progress.
+    /// Removes and returns the client frame that was waiting for `attach` requests to finish.
+    /// Returns `None` while any such request is still in progress.
     pub(super) fn take_deferred(&mut self) -> Option<Box<str>> {
         let text = if self.pending_attaches == 0 { self.deferred.take() } else { None };
         self.reservation.shrink(text.as_ref().map_or(0, |text| text.len()));
@@ -144,13 +151,14 @@ impl AttachedDevices {
         self.devices.len() < MAX_ATTACHED_DEVICES || self.devices.contains_key(device)
     }
 
-    /// Returns the attachment of the device with the given id.
+    /// Returns the identity and mailbox session of the device with this id, if the device is
+    /// attached to this connection.
     pub(super) fn find(&self, device: &str) -> Option<&Attachment> {
         self.devices.get(&DeviceId::new(device).ok()?).map(|state| &state.attachment)
     }
 
-    /// Returns the device's attachment, or `None` if the device has since detached or attached
-    /// again.
+    /// Returns the identity and mailbox session for `attached`. Returns `None` if that device has
+    /// left the connection, or has joined it again since `attached` was created.
     pub(super) fn current_attachment(&self, attached: &Arc<AttachedDevice>) -> Option<&Attachment> {
         let attachment = &self.devices.get(attached.device())?.attachment;
         Arc::ptr_eq(&attachment.attached, attached).then_some(attachment)
@@ -188,7 +196,8 @@ impl AttachedDevices {
         }
     }
 
-    /// Resumes delivery, in batches, for devices that stalled because the send queue was full.
+    /// Restarts message delivery for devices that were paused because the connection's send queue
+    /// was full. The devices restart in small batches.
     pub(super) fn resume_delivery(&self, stalled: impl IntoIterator<Item = StalledDevice>) {
         for (index, StalledDevice { attached, is_out_of_memory }) in stalled.into_iter().enumerate()
         {
@@ -201,8 +210,8 @@ impl AttachedDevices {
         }
     }
 
-    /// Records that a message for an attached device was added to the send buffer. Fails if there
-    /// is no memory to track another unacknowledged message.
+    /// Records that a message for a device on this shared connection was added to the send buffer.
+    /// Fails if there is not enough memory to track the message until it is acknowledged.
     pub(super) fn record_queued(
         &mut self,
         attached: &AttachedDevice,
@@ -224,8 +233,8 @@ impl AttachedDevices {
         self.reservation.shrink(count * UNACKED_ENTRY_BYTES);
     }
 
-    /// Marks the attached devices' buffered messages as delivered after a flush, and returns their
-    /// number.
+    /// Tells the cluster that the buffered messages of all devices on this shared connection have
+    /// been written to the socket. Returns the number of those messages.
     pub(super) fn on_flushed(&mut self) -> usize {
         let written = std::mem::take(&mut self.unwritten);
         for batch in written.chunk_by(|first, next| Arc::ptr_eq(&first.0, &next.0)) {

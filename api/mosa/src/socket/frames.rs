@@ -15,8 +15,9 @@ use crate::wire::{fields::JsonObject, message::write_json_string};
 pub(super) enum AuthMethod {
     /// An API key that the cluster has verified.
     ApiKey,
-    /// A resume ticket. The client's frames are not processed until the API key behind it is
-    /// verified.
+    /// A short-lived token (resume ticket) that the client received when its previous node drained.
+    /// The client's frames wait until the cluster has verified the API key for which the token was
+    /// issued.
     Ticket,
 }
 
@@ -39,8 +40,8 @@ pub(super) fn auth_success(
     encode(&frame)
 }
 
-/// Builds the `resume` frame, which gives the client a URL and a ticket for reconnecting when this
-/// node drains.
+/// Builds the `resume` frame, which is sent when this node drains. It gives the client a URL to
+/// reconnect to, and a short-lived token (ticket) to authenticate with.
 pub(super) fn resume(hint: &ResumeHint) -> Vec<u8> {
     encode(&json!({
         "type": "resume",
@@ -97,7 +98,8 @@ pub(super) fn accepted(
     duplicate: bool,
     device: Option<&DeviceId>,
 ) -> Vec<u8> {
-    // This frame is sent for every message, so use a struct to avoid allocating a JSON map.
+    // An `accepted` frame is built for every message. Serialize it from a struct, which avoids the
+    // allocations of a `json!` map.
     #[derive(Serialize)]
     #[serde(tag = "type", rename = "accepted")]
     struct Accepted<'a> {

@@ -100,7 +100,8 @@ impl DeviceProtocol {
                 return;
             }
         };
-        // If the resume ticket is invalid, fall back to the API key.
+        // Try the resume ticket first, which is a short-lived token for reconnecting. If the ticket
+        // is missing or invalid, authenticate with the API key.
         let ticket = object.string("ticket").ok().flatten();
         let resumed = ticket
             .map(|ticket| self.service.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));

@@ -18,7 +18,9 @@ use parking_lot::Mutex;
 
 use crate::metrics::PUSHES_REJECTED;
 
-/// Maximum number of queued messages and skipped ranges. This is twice the default delivery window.
+/// Maximum number of items in a send queue for the device that opened the connection. An item is a
+/// message or a notice about skipped sequence numbers. The limit is twice the default
+/// `window_messages`.
 const MAX_QUEUED_ITEMS: usize = 2048;
 /// Maximum number of queued ephemeral frames. They have a separate limit so that they cannot cause
 /// a slow client to be disconnected.
@@ -31,8 +33,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// Estimated memory use of a queued range of skipped sequence numbers, in bytes.
 const SKIPPED_BYTES: usize = 64;
 
-/// Maximum bytes queued for all attached devices together. A slow uplink thus buffers no more than
-/// a single device's connection.
+/// Maximum bytes queued for all devices that have joined a shared connection, in total. A slow
+/// shared connection therefore buffers no more than a connection with a single device.
 const MAX_ATTACHED_BYTES: usize = 1024 * 1024;
 
 /// An item waiting to be written to the socket.
@@ -44,8 +46,9 @@ pub(super) enum QueueItem {
     Ephemeral(Bytes),
 }
 
-/// A queued item and the attached device that it is for. The device is `None` for the connection's
-/// own messages and for ephemeral frames.
+/// An item from the send queue, with the attached device that will receive it. The device is `None`
+/// for items for the device that opened the connection, and for real-time frames that are never
+/// stored.
 type AddressedItem = (Option<Arc<AttachedDevice>>, QueueItem);
 
 impl QueueItem {
@@ -91,7 +94,8 @@ impl PriorityQueues {
     }
 }
 
-/// Identity of a device for the duration of one attachment. Queued items refer to it.
+/// Identity of a device that has joined a shared WebSocket connection. A new value is created each
+/// time the device joins. Items in the send queue refer to this value.
 #[derive(Debug)]
 pub(super) struct AttachedDevice {
     pub(super) principal: Principal,
@@ -103,11 +107,12 @@ impl AttachedDevice {
     }
 }
 
-/// An attached device whose delivery stalled because the send queue had no room.
+/// A device on a shared connection whose message delivery was paused because the send queue was
+/// full.
 #[derive(Debug)]
 pub(super) struct StalledDevice {
     pub(super) attached: Arc<AttachedDevice>,
-    /// Whether the cause was the exhaustion of the memory budget shared by all clients.
+    /// Whether delivery was paused because the memory budget shared by all clients was used up.
     pub(super) is_out_of_memory: bool,
 }
 
@@ -119,7 +124,8 @@ struct FairQueue {
     /// Number of items queued for the connection's own device.
     own_count: usize,
     last_was_own: bool,
-    /// Queues of the attached devices, in round-robin order.
+    /// One queue for each device that has joined this shared connection and has items waiting. The
+    /// queues take turns in this order.
     attached_queues: VecDeque<(Arc<AttachedDevice>, PriorityQueues)>,
     attached_bytes: usize,
     stalled: Vec<StalledDevice>,
@@ -159,11 +165,12 @@ impl FairQueue {
         Some((Some(attached), item))
     }
 
-    /// Adds a push to the queue, or returns it to the caller if there is no room.
+    /// Adds items from the cluster to the send queue. If the queue is full, returns them as the
+    /// error.
     fn try_push(&mut self, attached: Option<&Arc<AttachedDevice>>, push: Push) -> Result<(), Push> {
         if let Push::Ephemeral(frame) = push {
-            // An attached device may use only half of the capacity, so that other devices' calls
-            // can continue.
+            // On a shared connection, one attached device may fill only half of the space for
+            // real-time frames, so that the voice and video calls of other devices can continue.
             let is_same_device = |(owner, _): &&(Option<Arc<AttachedDevice>>, Bytes)| {
                 owner.as_ref().map(Arc::as_ptr) == attached.map(Arc::as_ptr)
             };
@@ -221,8 +228,8 @@ struct QueueState {
     /// The queued items. `None` while the queue is empty, which saves memory on idle connections.
     pending: Option<Box<FairQueue>>,
     reservation: MemoryReservation,
-    /// Size of the last item popped. Its memory is released on the next pop, when it has been
-    /// written.
+    /// Size of the item that was last taken from the queue. Its memory stays reserved until the
+    /// connection asks for the next item, because by then it has been written to the socket.
     writing_bytes: usize,
     close_reason: Option<CloseReason>,
     is_closed: bool,
@@ -253,7 +260,8 @@ impl SendQueue {
             return Some(item);
         }
         self.waker.register(cx.waker());
-        // Check again, because an item may have been pushed before the waker was registered.
+        // Check the queue again, because an item may have been added before the waker was
+        // registered.
         self.pop()
     }
 
@@ -278,8 +286,8 @@ impl SendQueue {
         item
     }
 
-    /// Takes the attached devices whose subscriptions the cluster has closed. These bypass the
-    /// queued items.
+    /// Removes and returns the attached devices whose mailbox subscriptions the cluster has closed.
+    /// They are reported at once, without waiting for queued messages to be written.
     pub(super) fn take_closed(&self) -> Vec<(Arc<AttachedDevice>, CloseReason)> {
         let mut state = self.state.lock();
         state
@@ -289,7 +297,8 @@ impl SendQueue {
             .unwrap_or_default()
     }
 
-    /// Takes the attached devices whose delivery stalled because the queue had no room.
+    /// Removes and returns the attached devices whose message delivery was paused because the send
+    /// queue was full.
     pub(super) fn take_stalled(&self) -> Vec<StalledDevice> {
         let mut state = self.state.lock();
         state
@@ -316,16 +325,16 @@ impl PushSink for SendQueue {
 }
 
 impl SendQueue {
-    /// Queues a push for an attached device, or for the connection's own device if `attached` is
-    /// `None`.
+    /// Adds items from the cluster to the send queue. `attached` is the receiving device on a
+    /// shared connection, or `None` for the device that opened the connection.
     pub(super) fn push_for(
         &self,
         attached: Option<&Arc<AttachedDevice>>,
         push: Push,
     ) -> Result<(), Push> {
         let result = self.state.lock().try_push(attached, push);
-        // Also wake the connection if an attached device's push was rejected, so that it resumes
-        // delivery later.
+        // Wake the connection when items were queued. Also wake it when items for an attached
+        // device were rejected, because the connection must restart that device's delivery later.
         if result.is_ok() || attached.is_some() {
             self.waker.wake();
         }
@@ -445,7 +454,7 @@ mod tests {
         assert!(slow.push(ephemeral(24 << 10)).is_ok());
         assert!(
             slow.push(ephemeral(24 << 10)).is_err(),
-            "a queue should not hold more memory than remains for others"
+            "a send queue should not reserve more memory than it leaves free for other queues"
         );
         assert!(fast.push(ephemeral(24 << 10)).is_ok());
         assert!(slow.poll_pop(&cx).is_some());

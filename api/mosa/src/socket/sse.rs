@@ -85,8 +85,8 @@ struct EventStream {
     session: Arc<dyn Session>,
     send_queue: Arc<SendQueue>,
     cursor: Cursor,
-    /// Position of the last message yielded. It counts as delivered when the stream is polled
-    /// again.
+    /// Mailbox position of the last message that the event stream returned. That message is marked
+    /// as delivered when the stream is polled again.
     last_yielded: Option<(Priority, u64)>,
     keepalive: Interval,
     draining: BoxFuture<'static, ()>,
@@ -124,8 +124,8 @@ impl EventStream {
     fn message_event(&mut self, message: &Message) -> Option<Bytes> {
         let position = message.position();
         if !self.cursor.advance(position.0, position.1, message.accepted_ms) {
-            // The device received this message on an earlier connection but has not acknowledged it
-            // yet.
+            // According to the client's cursor, the device already received this message on an
+            // earlier connection. Mark it as delivered without sending it again.
             self.session.mark_delivered(&[position]);
             return None;
         }

@@ -13,7 +13,8 @@ use heliograph_server::{FieldError, Problem, exact_integer};
 
 use crate::codes;
 
-/// Path segment that selects the default accept policy instead of a single contact.
+/// Last segment of the URL path `contacts/policy`. It takes the place of a contact's device id, and
+/// selects the rule for which senders a device accepts by default.
 pub(crate) const POLICY_PATH_SEGMENT: &str = "policy";
 
 /// Maximum number of fields in a JSON object. Phones typically send fewer than 10.
@@ -131,7 +132,8 @@ impl<'a> JsonObject<'a> {
         self.string(name)?.map(|text| parse_message_id(name, &text)).transpose()
     }
 
-    /// Parses a priority that must match exactly, given as a name, a number or a numeric string.
+    /// Parses a message priority given as a name, a number or a numeric string. Rejects any value
+    /// that is not exactly one of the four supported priorities.
     pub(crate) fn strict_priority(&self, name: &'static str) -> Result<Priority, FieldError> {
         let value = self.get(name).map_or("", |value| value.get().trim_matches('"'));
         let is_level =
@@ -187,7 +189,8 @@ pub(crate) fn parse_device_id(name: &'static str, text: &str) -> Result<DeviceId
 
 /// Parses a message id chosen by a sender, and reports errors against the field `name`.
 pub(crate) fn parse_message_id(name: &'static str, text: &str) -> Result<MessageId, FieldError> {
-    // Leave room for the suffix that the mailbox may append to make the id unique.
+    // Limit the sender's message id to less than `MessageId` allows, because the mailbox may append
+    // a suffix to make the id unique.
     if text.len() > MAX_MESSAGE_ID_BYTES {
         return Err(id_error(name, IdError::TooLong { max_bytes: MAX_MESSAGE_ID_BYTES }));
     }

@@ -70,7 +70,8 @@ pub(crate) fn check_timestamp(
         return Err(invalid());
     }
     let seconds: u64 = text.parse().map_err(|_| invalid())?;
-    // Some clients send milliseconds, which have 13 digits.
+    // Some clients send the timestamp in milliseconds instead of seconds. Such a value has 13
+    // digits.
     let seconds = if text.len() == 13 { seconds / 1000 } else { seconds };
     if seconds.abs_diff(now) > max_skew.as_secs() {
         return Err(reject(codes::TIMESTAMP_SKEWED));

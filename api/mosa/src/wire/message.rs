@@ -87,7 +87,8 @@ fn content_too_large(policy: &ClientPolicy) -> Problem {
     Problem::from(codes::CONTENT_TOO_LARGE).detail(detail)
 }
 
-/// Fields that the gateway reads or sets itself, and never passes through from sender to recipient.
+/// JSON fields of a message that the gateway reads or sets itself. Unlike other fields, they are
+/// never copied unchanged from the sender to the recipient.
 const RESERVED_FIELDS: [&str; 18] = [
     "type",
     "message_id",
@@ -109,7 +110,8 @@ const RESERVED_FIELDS: [&str; 18] = [
     "content_lost",
 ];
 
-/// Returns all non-reserved fields as the members of a JSON object. The last duplicate wins.
+/// Returns all fields that are not in `RESERVED_FIELDS`, as JSON text without the enclosing braces.
+/// If a field name occurs more than once, only its last value is kept.
 fn collect_extra_fields(object: &JsonObject<'_>) -> String {
     let mut extra_fields = Vec::new();
     for (index, (name, value)) in object.fields().enumerate() {

@@ -75,8 +75,9 @@ pub(crate) fn copy_prefix(device: &DeviceId) -> Bytes {
     [&COPY_MAGIC[..], &[length], id].concat().into()
 }
 
-/// Splits a stored payload into the original recipient, if it is a copy for a linked device, and
-/// the original payload.
+/// Removes the prefix that marks a stored message as a copy for another device of the same user.
+/// Returns the original recipient and the remaining payload. The recipient is `None` if the message
+/// is not a copy.
 pub(crate) fn strip_copy_prefix(stored: &[u8]) -> (Option<&str>, &[u8]) {
     let parse = || {
         let (length, rest) = stored.strip_prefix(&COPY_MAGIC)?.split_first()?;

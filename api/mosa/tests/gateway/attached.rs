@@ -49,11 +49,12 @@ async fn attached_devices_send_and_receive_over_one_connection() {
     assert_eq!((&accepted["type"], &accepted["device_id"]), (&json!("accepted"), &json!("ben")));
     assert_eq!(carla.next_json().await["type"], "accepted");
     assert_eq!(carla.next_json().await["sender_id"], "ben");
-    // A frame without `sender_id` is sent as the device that opened the connection.
+    // A frame without `sender_id` is sent in the name of the device that opened the shared
+    // connection.
     uplink.send(&message("carla", "m3")).await;
     assert!(uplink.next_json().await.get("device_id").is_none());
     assert_eq!(carla.next_json().await["sender_id"], "gateway");
-    // Call signaling frames also work for attached devices.
+    // A device attached to a shared connection can also send and receive call signaling frames.
     uplink
         .send(&with_sender("ben", json!({"type": "video_signal", "recipient_id": "carla"})))
         .await;
@@ -99,13 +100,14 @@ async fn attach_with_invalid_key_is_rejected() {
         uplink.send(&frame).await;
         let error = uplink.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)));
-        // If the frame has no `device_id`, the error names the device that owns the API key.
+        // The error repeats the `device_id` of the `attach` frame. If the frame has none, a valid
+        // API key's owner is named instead.
         let key_owner =
             if code == "already_authenticated" { "gateway".into() } else { Value::Null };
         assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&key_owner));
     }
-    // After a failed attach, frames for that device must not be sent as the connection's own
-    // device.
+    // Attaching anna has failed. A frame that names her as sender must be rejected, not sent in the
+    // name of the device that opened the connection.
     uplink.send(&with_sender("anna", message("gateway", "m1"))).await;
     assert_eq!(uplink.next_json().await["code"], "not_attached");
 }
@@ -185,7 +187,8 @@ async fn connection_accepts_at_most_1000_attached_devices() {
         .send(&json!({"type": "attach", "token": server.relay.device("one more").expose()}))
         .await;
     assert_eq!(uplink.next_json().await["code"], "too_many_attached_devices");
-    // Attaching a device again does not count toward the limit.
+    // The connection has the maximum number of devices, but a device that is already attached can
+    // attach again.
     attach(&mut uplink, &server, "phone-7").await;
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     for name in names.iter().step_by(100) {

@@ -1,5 +1,5 @@
-//! Tests for bandwidth limits: a client that exceeds its byte rate is delayed but loses no
-//! messages.
+//! Tests for bandwidth limits. A client that transfers too many bytes per second is slowed down,
+//! but loses no messages.
 
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ async fn device_rate_limits_delivery_across_connections() {
     let received = get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
     assert_eq!(received.json().as_array().unwrap().len(), 5);
     assert_throttled(start);
-    // The device's rate limit is shared by all of its connections.
+    // All connections of a device share its bandwidth limit, so the REST request above also slows
+    // down this WebSocket.
     let start = Instant::now();
     let mut socket = WsClient::open(server.address, &bob).await;
     for id in ["1", "2", "3", "4", "5"] {

@@ -118,7 +118,8 @@ async fn send_until_accepted_fails_over_and_retries() {
     let outgoing = OutgoingMessage::new(device("bob"), "x");
     let deadline = || Instant::now() + TEST_TIMEOUT;
     send_until_accepted(&clients, &outgoing, deadline()).await.unwrap();
-    // Simulate a lost response: the retry finds that the message was already accepted.
+    // Send the same message again, as a client would after a lost response, and make the first
+    // attempt fail. The retry reports that the message was already accepted.
     server.relay.fail_next([RelayError::Unavailable]);
     let retry = send_until_accepted(&clients[1..], &outgoing, deadline()).await.unwrap();
     assert!(retry.duplicate);
@@ -207,8 +208,8 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
         };
         acks.push(message.ack());
     }
-    // When the node drains, one send is still in flight and the received messages are
-    // unacknowledged.
+    // Drain the node while bob has one unfinished send and two unacknowledged messages. The client
+    // must reconnect without losing or repeating a message.
     let guard = server.relay.send_gate.clone().write_owned().await;
     let late = OutgoingMessage::new(device("alice"), "late");
     let sending = bob.send(&late);
@@ -236,7 +237,8 @@ async fn websocket_resumes_on_next_node_without_loss_or_duplicates() {
         1,
         "the in-flight message should be accepted exactly once"
     );
-    // If the resume URL is unreachable, the client reconnects to its original URL with its API key.
+    // The draining node now tells the client to reconnect to an unreachable URL. The client must
+    // fall back to its original URL and its API key.
     server.inner().cancel_drain();
     let dead_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     server.relay.set_resume_url(&format!("ws://{dead_address}/ws"));

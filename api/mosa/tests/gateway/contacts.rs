@@ -54,7 +54,8 @@ async fn block_list_and_policy_control_allowed_senders() {
     let rejected = alice.execute(post("/api/v1/messages/send", &body)).await;
     assert_eq!((rejected.status, rejected.problem_code()), (403, "not_accepted".to_owned()));
     assert_eq!((bob.send("alice", "5").await, alice.send("bob", "6").await), (202, 202));
-    // With a `state` field, the path segment `policy` is treated as a device id.
+    // If the body has a `state` field, `PUT contacts/policy` changes a contact whose device id is
+    // `policy`.
     let response = bob.put("policy", json!({"state": "approved"})).await;
     assert_eq!(response.json()["device_id"], "policy");
 }

@@ -65,7 +65,8 @@ async fn drained_client_gets_single_use_resume_ticket() {
         (&json!("auth_error"), &json!("token_invalid"))
     );
     assert_eq!(again.wait_for_close().await, 3000);
-    // An invalid ticket is ignored if the frame also has a valid API key.
+    // If an `auth` frame has both an already used reconnection ticket and a valid API key, the
+    // server ignores the ticket and accepts the key.
     let both = json!({ "ticket": ticket, "token": bob.expose() });
     let (_ws, response) = connect_with_auth(&server, both).await;
     assert_eq!((&response["type"], &response["resumed"]), (&json!("auth_success"), &Value::Null));
@@ -84,7 +85,8 @@ async fn resumed_connection_waits_for_key_verification() {
     let (mut late, _) = connect_with_auth(&server, json!({ "ticket": second })).await;
     late.send(&message_frame("carol", "late")).await;
     drop(guard);
-    // Messages sent before the API key is verified get their response after verification.
+    // Both clients sent a message while the verification of their API key was paused. They get
+    // their responses now that the verification has finished.
     assert_eq!(ws.next_json().await["message_id"], "early");
     assert_eq!(late.next_json().await["message_id"], "late");
     let guard = server.relay.verify_gate.clone().write_owned().await;
@@ -117,7 +119,8 @@ async fn messages_listed_as_received_are_not_redelivered() {
     assert_eq!(server.relay.pending("bob"), 3);
     ws.send(&json!({ "type": "ack", "seqs": received })).await;
     server.relay.wait_until(|relay| relay.pending("bob") == 1).await;
-    // Without explicit acks, listing a message as received acknowledges it, as a Pong would.
+    // This client does not use explicit acknowledgements. Listing a message under `received` in the
+    // `auth` frame therefore acknowledges it.
     let received = json!([{ "priority": "normal", "seq": 3 }]);
     let (_ws, _) =
         connect_with_auth(&server, json!({ "token": bob.expose(), "received": received })).await;
@@ -179,7 +182,8 @@ async fn pong_during_drain_still_acknowledges() {
         .relay
         .wait_until(|relay| relay.sessions("bob").iter().any(|s| !s.delivered.lock().is_empty()))
         .await;
-    // The message is written, but the client sends its Pong only when `recipient` is read below.
+    // The server has written the message, but the test client sends its acknowledging Pong only
+    // when it reads, which happens during the drain. The drain must wait for that Pong.
     let ((), code) =
         tokio::join!(server.inner().close_connections(Duration::ZERO), recipient.wait_for_close());
     assert_eq!(code, 1012);
@@ -197,7 +201,8 @@ async fn draining_server_serves_requests_with_connection_close() {
     let polled = with_timeout(poll).await.unwrap();
     assert_eq!((polled.status, polled.json()), (200, json!([])));
     assert_eq!(polled.header("connection"), Some("close"));
-    // A new long poll still waits briefly, so that a client that polls again at once does not spin.
+    // A long poll that starts during the drain still waits briefly. Otherwise, a client that polls
+    // again at once would send requests in a tight loop.
     let poll = || get("/api/v1/messages/receive/bob?wait=60").bearer(&bob).send(server.address);
     let start = tokio::time::Instant::now();
     assert_eq!(with_timeout(poll()).await.json(), json!([]));
@@ -217,7 +222,8 @@ async fn draining_server_serves_requests_with_connection_close() {
     );
     let status = get("/api/v1/gateway/status").send(server.address).await;
     assert_eq!(status.json()["status"], "draining");
-    // A draining server still accepts new WebSocket connections and their messages.
+    // While the server is draining, it still accepts a new WebSocket connection and a message sent
+    // on that connection.
     let mut ws = WsClient::open(server.address, &alice).await;
     ws.send(&message_frame("bob", "m2")).await;
     assert_eq!(ws.next_json().await["type"], "accepted");

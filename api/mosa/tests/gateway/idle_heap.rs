@@ -1,7 +1,7 @@
-//! Checks the heap bytes that the server allocates per idle connection.
+//! Checks how many bytes the server allocates on the heap for each idle connection.
 //!
-//! The count is the same on every machine, so any growth is detected. `idle_rss.rs` also measures
-//! the overhead of the allocator and the operating system.
+//! The number of bytes is the same on every machine, so the test detects any increase. The test in
+//! `idle_rss.rs` also includes the overhead of the allocator and the operating system.
 
 use std::{
     io::{Read, Write},
@@ -127,8 +127,9 @@ fn idle_tls_connection_stays_within_heap_budget() {
     );
 }
 
-/// Heap budget of an idle plaintext connection. `docs/benchmarks.md` allows 4 kB, of which 700
-/// bytes are for cluster state that the in-memory relay does not have.
+/// Maximum heap bytes for an idle connection without TLS. `docs/benchmarks.md` allows 4 kB. This
+/// limit is 700 bytes lower, because the in-memory relay in this test lacks the real cluster's
+/// per-connection state.
 const MAX_PLAIN_BYTES: i64 = 3_300;
 /// Heap budget of an idle TLS connection: 12 kB minus 700 bytes for cluster state. The rustls read
 /// buffer takes 4,096 bytes of the budget.

@@ -77,7 +77,8 @@ async fn taken_id_does_not_consume_invitation() {
     };
     assert_eq!(register("alice").await, "device_taken");
     assert_eq!(register("bob").await, "welcome");
-    // A retry after a lost response does not count against the invitation again.
+    // bob registers again, as he would after a lost response. This succeeds, because a device
+    // counts only once toward the invitation's device limit.
     assert_eq!(register("bob").await, "welcome");
     assert_eq!(register("carol").await, "invitation_invalid");
 }

@@ -52,7 +52,8 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     for _ in 0..2 * MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
         streams.push(send_incomplete_body(&server, &alice).await);
     }
-    // The last request is rejected because it exceeds its share of the remaining memory.
+    // The earlier unfinished requests hold much of the server's memory. The last request needs more
+    // than its share of the rest, so it is rejected.
     let last = streams.last_mut().unwrap();
     let response = with_timeout(read_response(last)).await.unwrap();
     assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
@@ -76,14 +77,15 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
     let alice = server.relay.device("alice");
     let mut early = WsClient::open(server.address, &alice).await;
     let mut greedy = Vec::new();
-    // Each connection sends an unfinished large message until the server closes one with code 1013.
+    // Open connections that each send the start of a large message and never finish it. Stop when
+    // the server closes one with code 1013 (Try Again Later).
     let part = "x".repeat(120_000);
     let mut rejected = 0;
     while rejected == 0 {
         let mut socket = RawWsClient::open(server.address, &alice).await;
         socket.send_first_fragment(Opcode::Text, part.as_bytes()).await;
-        // After the second Ping, the server has either processed the fragment or sent a close
-        // frame.
+        // Send two Pings and wait for each response. By then, the server has either buffered the
+        // unfinished message or closed the connection.
         for _ in 0..2 {
             if socket.try_send(Opcode::Ping, b"?").await
                 && let WsEvent::Close(code) = socket.next().await
@@ -115,8 +117,8 @@ async fn body_timeout_extends_with_received_bytes() {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let (first, rest) = bytes.split_at(bytes.len() - 100);
         stream.write_all(first).await.unwrap();
-        // The delay exceeds the base timeout but is far less than 8 KB take at the minimum transfer
-        // rate.
+        // Pause for longer than `body_timeout`. The request must still succeed, because the 8 KB
+        // already sent extend the timeout by much more than this pause.
         tokio::time::sleep(Duration::from_millis(500)).await;
         stream.write_all(rest).await.unwrap();
         assert_eq!(read_response(&mut stream).await.unwrap().status, 202);

@@ -31,7 +31,8 @@ async fn huge_content_length_is_rejected_without_reading_body() {
         .bearer(&alice)
         .header("content-type", "application/json")
         .header("content-length", "100000000");
-    // Only the headers are sent, so a response proves that the server did not wait for the body.
+    // The client announces a 100 MB body but sends only the headers. Any response therefore proves
+    // that the server did not wait for the body.
     let response = head.send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
     assert_eq!(response.header("connection"), Some("close"));
@@ -91,7 +92,8 @@ async fn oversized_headers_are_rejected() {
     let long = get("/api/v1/gateway/status").header("x-long", &"x".repeat(40_000));
     let response = long.send(server.address).await;
     assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
-    // Far above the limit, the HTTP parser rejects the request before any handler sees it.
+    // If the headers are far larger than the limit, the HTTP parser itself rejects the request
+    // before any handler runs.
     let mut flood = get("/api/v1/gateway/status");
     for index in 0..5_000 {
         flood = flood.header(&format!("x-{index}"), &"x".repeat(100));
@@ -131,7 +133,8 @@ async fn idle_connection_and_slow_headers_time_out() {
         assert_eq!((response.status, response.problem_code().as_str()), (408, "request_timeout"));
         let mut rest = Vec::new();
         slow.read_to_end(&mut rest).await.unwrap();
-        // The same timeout closes a connection that is idle between requests.
+        // The timeout for reading request headers also closes a connection that is idle between two
+        // requests.
         let mut idle = TcpStream::connect(server.address).await.unwrap();
         idle.write_all(&get("/livez").to_bytes()).await.unwrap();
         assert_eq!(read_response(&mut idle).await.unwrap().status, 200);
@@ -216,7 +219,8 @@ async fn connection_over_limit_gets_503() {
             "the error response should have a CORS header for browsers"
         );
         assert!(read_response(&mut excess).await.is_none());
-        // Health and metrics endpoints still respond while excess connections are waiting.
+        // The health and metrics endpoints still respond while 100 more connections than the limit
+        // allows are open.
         for _ in 0..100 {
             streams.push(TcpStream::connect(server.address).await.unwrap());
         }
@@ -245,7 +249,8 @@ async fn client_disconnect_cancels_long_poll() {
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) == 1)
             .await;
         drop(stream);
-        // Only the accept task should remain, which shows that the poll did not wait for 60 s.
+        // The client has disconnected, so the server must cancel the 60 s long poll. Wait until
+        // only the task that accepts connections remains.
         while server.inner().task_count() > 1 {
             tokio::task::yield_now().await;
         }

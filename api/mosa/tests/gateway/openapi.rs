@@ -16,7 +16,8 @@ fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str
     }
     if let Some(variants) = schema["oneOf"].as_array() {
         let violations = variants.iter().map(|kind| schema_violations(spec, kind, value, location));
-        // Assume that the variant with the fewest violations is the intended one.
+        // The value must match one of the `oneOf` schemas. Report the violations of the schema that
+        // it matches best.
         return violations.min_by_key(Vec::len).unwrap();
     }
     let fits = match schema["type"].as_str().unwrap() {

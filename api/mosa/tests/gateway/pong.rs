@@ -1,5 +1,5 @@
-//! Tests that a Pong only retains the first messages of a connection, instead of acknowledging
-//! them.
+//! Tests that a WebSocket Pong does not acknowledge the first messages of a connection. Those
+//! messages must stay available over REST.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ async fn pong_is_final_only_for_messages_accepted_after_the_grace_period() {
     read_message_and_ping(&mut socket, "backlog").await;
     tokio::time::sleep(2 * GRACE).await;
     send_to_bob(&server, "late").await;
-    // One Pong, sent after the grace period, covers both messages.
+    // Send one Pong after `pong_grace` has passed. It confirms both messages, but only the message
+    // accepted after that period is deleted.
     let nonce = read_message_and_ping(&mut socket, "late").await;
     socket.send(Opcode::Pong, &nonce).await;
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
@@ -79,7 +80,8 @@ async fn backlog_written_after_the_grace_period_is_retained() {
     let server = TestServer::start_with(config);
     let key = server.relay.device("bob");
     send_to_bob(&server, "backlog").await;
-    // Acceptance times have a resolution of 1 ms.
+    // Make sure that the message is older than the connection. The time at which a message was
+    // accepted is stored in whole milliseconds.
     tokio::time::sleep(Duration::from_millis(5)).await;
     let mut socket = RawWsClient::open(server.address, &key).await;
     let nonce = read_message_and_ping(&mut socket, "backlog").await;

@@ -83,7 +83,8 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     let stored = send_as(&server, "bob", get("/api/v1/push")).await.json();
     assert_eq!(stored["endpoint"], service.endpoint());
     send(&server, "m1").await;
-    // The server retries after the push service responds with 429.
+    // The push service responds with 429 (Too Many Requests), so the server must send the
+    // notification again.
     service.serve_one("429 Too Many Requests").await;
     let (head, body) = service.serve_one("201 Created").await;
     assert!(head.starts_with("post /wake/me http/1.1\r\n"), "{head}");
@@ -94,8 +95,9 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
         head.contains(&format!("k={}", key.to_lowercase())),
         "the request should carry the push key that the device subscribed with"
     );
-    // The body has only the salt, record size, key, 1 encrypted byte, delimiter and tag, so it
-    // leaks nothing.
+    // The push request must reveal nothing about the message. Its body has only these parts: salt
+    // (16 bytes), record size (4), key length (1), key (65), encrypted content (1), delimiter (1)
+    // and authentication tag (16).
     assert_eq!(body.len(), 16 + 4 + 1 + 65 + 1 + 1 + 16);
     let mut header_lines = head.lines().filter(|line| !line.starts_with("authorization: "));
     assert!(header_lines.all(|line| !line.contains("alice") && !line.contains("bob")), "{head}");
@@ -103,7 +105,8 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     send(&server, "m2").await;
     service.serve_one("410 Gone").await;
     server.relay.wait_until(|relay| !relay.is_push_enabled("bob")).await;
-    // A new subscription stays active until the device deletes it.
+    // Storing a new push subscription enables push notifications again, and deleting it disables
+    // them.
     assert_eq!(put_subscription(&server, &subscription).await.status, 200);
     assert!(server.relay.is_push_enabled("bob"));
     assert_eq!(send_as(&server, "bob", request("DELETE", "/api/v1/push")).await.status, 200);

@@ -81,7 +81,8 @@ async fn signed_registration_requires_private_key() {
     other_device["device_id"] = "alice".into();
     let mut fake_challenge = signed(&server, "alice", &key(7)).await;
     fake_challenge["challenge"] = "ab".repeat(32).into();
-    // Byte offset 16 of the challenge falls inside a multibyte character.
+    // Build a challenge in which a multibyte character spans byte offset 16. Slicing the string at
+    // that offset would panic.
     let mut split_char = signed(&server, "alice", &key(7)).await;
     split_char["challenge"] = format!("{}é{}", "a".repeat(15), "a".repeat(15)).into();
     for invalid in [forged, other_device, fake_challenge, split_char] {
@@ -89,8 +90,8 @@ async fn signed_registration_requires_private_key() {
     }
 }
 
-/// The challenge text names the host, so an intercepted registration cannot be replayed on another
-/// server.
+/// The text that a client signs to register includes the server's host name. An intercepted
+/// registration therefore cannot be replayed on another server.
 #[tokio::test]
 async fn challenge_text_names_public_host() {
     let mut config = test_config();
@@ -116,8 +117,8 @@ async fn challenge_without_public_url_names_only_configured_host() {
     assert!(get_challenge("hostile.test").await[0].starts_with("heliograph-"));
     let [text, challenge] = get_challenge("gateway.test:8443").await;
     assert_eq!(text.lines().next(), Some("gateway.test"));
-    // A hostile server forwards the challenge, but its clients sign only with the hostile host
-    // name.
+    // Simulate a malicious server that passes this server's challenge on to its own clients. They
+    // sign a text with the malicious server's host name, so this server must reject the signature.
     let renamed = challenge.replace(&hex::encode("gateway"), &hex::encode("hostile"));
     for challenge in [challenge, renamed] {
         let signature = key(7).sign(format!("hostile.test\nalice\n{challenge}").as_bytes());
@@ -148,13 +149,13 @@ async fn first_api_key_use_binds_id_until_signed_registration() {
         "the unused API key should be revoked, because another client may hold it"
     );
     assert_eq!(register(&server, &alice).await, rejected("device_taken"));
-    // Anyone can know a public key, so a signed registration revokes the API keys from unsigned
-    // ones.
+    // Anyone who knows a public key can register with it without a signature. A signed registration
+    // therefore revokes the API keys that unsigned registrations received.
     assert!(register(&server, &signed(&server, "alice", &key(7)).await).await.is_ok());
     assert_eq!(receive_status(&server, "alice", &second_key).await, 401);
 
-    // A signature over a custom text counts as unsigned, unless the operator has configured that
-    // text.
+    // Here the client signs a text of its own choice instead of a challenge. The registration
+    // counts as unsigned unless that text matches a template in `signature_texts`.
     let custom_signed = |device: &str| {
         let mut body = unsigned(device, &key(9));
         let text = format!("MOSA {device} {}", body["public_key"].as_str().unwrap());
@@ -211,7 +212,8 @@ async fn registration_validates_each_field() {
     let server = TestServer::start();
     let valid = unsigned("alice", &key(7));
     assert!(register(&server, &valid).await.is_ok());
-    // An unsigned registration accepts any 32 bytes as a key, even if they are not a curve point.
+    // A registration without a signature accepts a 32-byte public key even if it is not a valid
+    // Ed25519 curve point.
     let no_point = json!({"device_id": "bob", "public_key": "02".to_owned() + &"00".repeat(31)});
     assert!(register(&server, &no_point).await.is_ok());
     let weak = "01".to_owned() + &"00".repeat(31);
@@ -298,7 +300,8 @@ async fn confusable_or_invisible_ids_are_rejected() {
             "{invisible:?}"
         );
     }
-    // Ids in any script are accepted if they already exist or do not resemble an existing id.
+    // Device ids with non-ASCII letters are accepted if they are already registered, or if they do
+    // not look like another device's id.
     for other in ["роса", "Алиса-iPhone", "Zoë", "Маша", "愛"] {
         assert!(register(&server, &unsigned(other, &key(1))).await.is_ok(), "{other}");
     }
@@ -371,7 +374,8 @@ async fn x25519_key_registers_by_decrypting_challenge() {
 async fn already_registered_confusable_id_keeps_working() {
     let server = TestServer::start();
     assert!(register(&server, &unsigned("alice", &key(1))).await.is_ok());
-    // The relay is called directly, because release 0.2 accepted this id.
+    // Simulate a look-alike id that release 0.2 accepted. The HTTP API now rejects such an id, so
+    // register it directly with the relay.
     let registration = Registration {
         device: DeviceId::new("\u{1d00}lice").unwrap(),
         public_key: key(2).verifying_key().to_bytes(),

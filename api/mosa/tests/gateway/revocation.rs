@@ -100,7 +100,8 @@ async fn event_stream_ends_when_key_is_revoked() {
 
 #[tokio::test]
 async fn download_stops_when_key_is_revoked() {
-    // The file must be larger than the socket buffers and the server's read-ahead together.
+    // The file must be larger than all buffers between the server's storage and the client
+    // together. Otherwise, it could be fully sent before the key is revoked.
     const CHUNKS: usize = 4;
     const CHUNK_BYTES: usize = 3 << 20;
     let server = TestServer::start();
@@ -127,7 +128,7 @@ async fn download_stops_when_key_is_revoked() {
     assert_eq!(&status, b"HTTP/1.1 200");
     revoke(&server, &key).await;
     let mut rest = Vec::new();
-    // The server may end the connection with a reset.
+    // Ignore a read error, because the server may abort the download with a TCP reset.
     let _ = with_timeout(stream.read_to_end(&mut rest)).await;
     assert!(
         rest.len() < CHUNKS * CHUNK_BYTES,

@@ -51,7 +51,8 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
     );
     let rejected = send().await;
     assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "feature_disabled"));
-    // Only one of the many audio frames gets an error response, and the connection stays open.
+    // Real-time frames are now disabled. Of these 20 audio frames, only one gets an error response,
+    // and the connection stays open.
     for _ in 0..20 {
         socket.send(&json!({"type": "audio_stream", "recipient_id": "bob", "data": "x"})).await;
     }
@@ -212,7 +213,8 @@ async fn connection_limit_applies_to_forwarded_address() {
         let status = get("/api/v1/gateway/status").header("x-forwarded-for", "192.0.2.1");
         assert_eq!(status.send(server.address).await.status, 200);
     };
-    // The long polls are canceled when the checks finish.
+    // Run the checks while the long polls keep their connections open. `select!` cancels the long
+    // polls when the checks finish.
     tokio::select! {
         _ = long_polls => panic!("the long poll should still be waiting"),
         () = checks => {}

@@ -93,7 +93,8 @@ async fn only_matching_pong_acknowledges() {
     for unsolicited in [vec![], vec![0; 8], vec![1; 125], b"m1".to_vec()] {
         bob.send(Opcode::Pong, &unsolicited).await;
     }
-    // The error response proves that the server has processed the preceding Pongs.
+    // Send an invalid frame and wait for its error response. Frames are handled in order, so the
+    // server has then processed the Pongs above.
     bob.send(Opcode::Text, b"{\"type\":\"nothing\"}").await;
     assert!(matches!(bob.next().await, WsEvent::Json(error) if error["code"] == "unknown_type"));
     assert_eq!(server.relay.pending("bob"), 3);

@@ -78,7 +78,8 @@ async fn peer_that_ignores_pings_is_disconnected() {
     config.mosa.socket.websocket.max_ping_interval = Duration::from_millis(150);
     let server = TestServer::start_with(config);
     let ws = WsClient::open(server.address, &server.relay.device("bob")).await;
-    // The connection stays open but is never read, so the client sends no Pongs.
+    // The test never reads from `ws`, so the client does not answer Pings. Wait until the server
+    // has opened bob's session and then closed it.
     server.relay.wait_until(|relay| !relay.sessions("bob").is_empty()).await;
     server.relay.wait_until(|relay| relay.sessions("bob").is_empty()).await;
     drop(ws);

@@ -109,7 +109,8 @@ async fn long_poll_and_stream_share_cursor_format() {
     let cursor = poll(&cursor, 0, &["2"]).await;
     let cursor = poll(&cursor, 0, &["3"]).await;
     let send_later = async {
-        // By the time this poll returns, the concurrent long poll is waiting.
+        // Make a request that returns at once, so that the concurrent long poll has time to start
+        // waiting before the message is sent.
         poll(&cursor, 0, &[]).await;
         send(&server, &bob, "4", "urgent").await;
     };

@@ -83,7 +83,8 @@ pub struct MosaicConnection {
 
 enum Transport {
     Quic(quinn::Connection, Endpoint),
-    /// Each request opens a separate TCP connection, to avoid head-of-line blocking.
+    /// TLS over TCP. Each request opens its own connection, so that a slow response does not delay
+    /// other requests.
     Tcp(SocketAddr, TlsConnector),
 }
 
@@ -132,7 +133,8 @@ impl MosaicConnection {
         client_key: Option<&SecretKey>,
     ) -> Result<Self, MosaicClientError> {
         let connector = TlsConnector::from(Arc::new(tls_config(server_key, client_key)));
-        // Open a test connection to verify the server's key before the first request.
+        // Open and close one TLS connection now, so that a wrong server key is detected before the
+        // first request.
         connect_tls(address, &connector).await?.shutdown().await?;
         Ok(Self { transport: Transport::Tcp(address, connector), server_key })
     }

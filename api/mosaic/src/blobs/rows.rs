@@ -1,6 +1,7 @@
-//! The stored form of a blob and its owners.
+//! The stored form of a blob and its owners. An owner is a user who has uploaded the blob.
 //!
 //! Each blob is an entity keyed by its hash. The blob is deleted when its last owner is removed.
+//! The table shows each row's key, with sizes in bytes, and its value:
 //!
 //! ```text
 //! (empty key)      Blob
@@ -25,12 +26,14 @@ use crate::{
 
 /// The entity kind that stores one blob and its owners.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
-/// The placeholder owner for unauthenticated uploads and for owners beyond `MAX_OWNERS`. No client
-/// has this key.
+/// Placeholder key that is stored as a blob's owner if the uploader is not authenticated, or if the
+/// blob already has `MAX_OWNERS` owners. No client has this key.
 pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
-/// Maximum number of owners that are tracked individually for one blob.
+/// Maximum number of users that are stored as owners (uploaders) of one blob. Further uploaders
+/// share the placeholder `ANONYMOUS_OWNER`.
 pub(super) const MAX_OWNERS: usize = 16;
-/// The key of the lease on [`ANONYMOUS_OWNER`]'s claim. Without a lease, that claim is permanent.
+/// Key of the row that stores when [`ANONYMOUS_OWNER`] stops owning the blob. If the row is
+/// missing, that ownership never expires.
 const LEASE_KEY: &[u8] = b"l";
 
 /// The entity handler that expires anonymous blobs when their timers fire.
@@ -62,13 +65,14 @@ pub(super) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, T
     Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }
 
-/// Returns the row key and the index key of a blob's owner.
+/// Returns the two keys that record a user as an owner of the blob: the key of a row in the blob's
+/// entity, and the key in the shard's index of blobs by owner.
 fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
     ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
 }
 
-/// Adds an owner to a blob. Returns whether the blob is new, or `None` if the existing blob was
-/// deleted during the upload.
+/// Records an uploader as an owner of a blob, and returns whether the blob is new. Returns `None`
+/// if the upload relied on an existing copy of the blob that has since been deleted.
 pub(super) fn add_owner(
     txn: &mut Transaction<'_>,
     owner: PublicKey,
@@ -81,14 +85,15 @@ pub(super) fn add_owner(
         txn.put_blob("", uploaded, |blob| blob);
     }
     if let Some(retention) = retention {
-        // An anonymous upload must not cause a permanent claim to expire.
+        // Set or renew the expiry of the anonymous upload. Skip this if `ANONYMOUS_OWNER` already
+        // owns the blob permanently, because an upload must not make a permanent blob expire.
         if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
             let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
             Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
         }
     } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
-        // The owner list is full, so this owner shares the claim of `ANONYMOUS_OWNER`, which must
-        // no longer expire.
+        // The blob already has the maximum number of owners, so this user is recorded as
+        // `ANONYMOUS_OWNER`. Remove that owner's expiry, because this user's upload is permanent.
         Lease::release(txn, LEASE_KEY)?;
     }
     if !owners.contains(&owner) {
@@ -100,8 +105,8 @@ pub(super) fn add_owner(
     Ok(Some(owners.is_empty()))
 }
 
-/// Removes the owner `only`, or all owners if `only` is `None`. Deletes the blob if no owner
-/// remains.
+/// Removes the user `only` from the blob's owners, or removes all owners if `only` is `None`.
+/// Deletes the blob if no owner remains.
 pub(super) fn remove_owners(
     txn: &mut Transaction<'_>,
     only: Option<&PublicKey>,
@@ -131,7 +136,8 @@ mod tests {
     const DAY_MS: u64 = DAY.as_secs() * 1000;
     const COST: i64 = 1_512;
 
-    /// A blob of 1,000 bytes, and the total that its entity has sent to the ledger.
+    /// A test blob of 1,000 bytes, and the number of bytes that it currently counts toward the
+    /// quota for anonymous data.
     struct TestBlob(TestEntity, i64);
 
     impl TestBlob {
@@ -156,7 +162,8 @@ mod tests {
             self.record_ledger_delta(&change);
         }
 
-        /// Advances the clock, fires the expiry timer, and returns the blob's remaining owners.
+        /// Advances the test clock by `ms`, fires the blob's expiry timer, and returns the owners
+        /// that the blob still has.
         fn owners_after(&mut self, ms: u64) -> Vec<PublicKey> {
             self.0.now_ms += ms;
             let message =
@@ -182,7 +189,8 @@ mod tests {
     #[test]
     fn anonymous_upload_does_not_expire_other_claims() {
         let user = PublicKey([1; 32]);
-        // Release 0.2 stored anonymous claims without a lease.
+        // Test two permanent owners: a user, and `ANONYMOUS_OWNER` without an expiry, as release
+        // 0.2 stored it.
         for owner in [user, ANONYMOUS_OWNER] {
             let mut blob = TestBlob::new();
             blob.upload(owner, None);

@@ -62,8 +62,8 @@ impl BlobStore {
         }
     }
 
-    /// Returns the blob with this hash and its entity, if the blob exists and the reader may
-    /// download it.
+    /// Looks up the blob with this hash, and returns it with the id of the entity that stores it.
+    /// Returns `None` if the blob does not exist or the reader may not download it.
     pub(crate) async fn find_blob(
         &self,
         reader: &ReaderContext<'_>,
@@ -92,10 +92,11 @@ impl BlobStore {
         self.blob_service.read(entity, blob, offset..blob.bytes, self.timeout.deadline()).await
     }
 
-    /// Returns `true` if the reader owns the blob, or can read an owner's record that links to it.
+    /// Returns `true` if the reader has uploaded the blob, or may read a record in which one of its
+    /// uploaders links to it.
     ///
-    /// Records by other authors do not count, because any user can write a record that links to a
-    /// hash.
+    /// Links in records by other authors grant no access, because any user can write a record that
+    /// links to a hash.
     async fn can_read_private_blob(
         &self,
         reader: &ReaderContext<'_>,
@@ -149,8 +150,8 @@ impl BlobStore {
         Ok(is_owner)
     }
 
-    /// Removes all of the user's claims on blobs, and the blobs that have no other owner. Returns
-    /// `true` if there were any claims.
+    /// Removes the user from the owners of every blob, and deletes the blobs that have no other
+    /// owner. Returns `true` if the user owned any blob.
     pub(crate) async fn remove_user_blobs(&self, user: &PublicKey) -> Result<bool, MosaicError> {
         let mut removed_any = false;
         loop {

@@ -29,7 +29,8 @@ pub(crate) struct BlobUpload {
     hash: [u8; 32],
     entity: EntityId,
     owner: PublicKey,
-    /// The time after which the owner's claim expires. `None` unless the upload is anonymous.
+    /// Time for which the blob is kept for an unauthenticated uploader. `None` if the upload does
+    /// not expire.
     retention: Option<Duration>,
     /// The upload to the blob store. `None` if the blob already exists, in which case the data is
     /// only hashed to prove possession.
@@ -105,7 +106,8 @@ impl BlobUploader {
         if self.checks.blocklist.blocks_user(&owner) {
             return Err(ResultCode::BANNED_KEY);
         }
-        // A blob does not name its recipients, so the uploader must be a user of this server.
+        // Reject a hidden blob, and any blob whose uploader is not a user of this server. Unlike a
+        // record, a blob names no recipients on whose behalf it could be accepted.
         if self.checks.blocklist.blocks_blob(&hash)
             || !self.checks.users.serves_any(&[owner]).await.map_err(to_outcome)?
         {
@@ -133,11 +135,14 @@ impl BlobUploader {
                 self.checks.storage.check_anonymous_quota(blob_cost(bytes as u64)).await?;
             }
         } else if retention.is_none() {
-            // An anonymous duplicate continues instead, and renews the lease once it is verified.
+            // The uploader already owns this blob permanently, so there is nothing to do. A
+            // repeated anonymous upload does not stop here, because it extends the blob's lifetime
+            // once its hash is verified.
             return Err(ResultCode::DUPLICATE);
         }
-        // A private blob has no room for another owner, so links in this uploader's records would
-        // not grant access.
+        // Reject the upload if blobs are private and this blob has the maximum number of owners.
+        // The uploader could not be recorded as an owner, so the uploader's recipients could not
+        // download the blob.
         if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs {
             return Err(ResultCode::UNAUTHORIZED);
         }
@@ -182,7 +187,8 @@ impl BlobUploader {
             Some(false) => ResultCode::DUPLICATE,
             None => ResultCode::TEMPORARY_ERROR,
         };
-        // Check the quota again, because many concurrent uploads may have passed the first check.
+        // Check the quota for anonymous data again. Many concurrent uploads may have passed the
+        // check when they started.
         let quota = match (retention, &upload) {
             (Some(_), Some(_)) => self.checks.storage.check_anonymous_quota(blob_cost(bytes)).await,
             _ => Ok(()),

@@ -27,7 +27,8 @@ pub(crate) struct BlocklistRow {
     pub(crate) reason: String,
     /// The time at which the target was hidden, in milliseconds since the Unix epoch.
     pub(crate) since_ms: u64,
-    /// Whether the target's data was also deleted.
+    /// Whether the operator also deleted the hidden user's data, record or blob, instead of only
+    /// hiding it.
     pub(crate) is_removed: bool,
 }
 impl Row for BlocklistRow {}
@@ -56,7 +57,8 @@ pub(crate) struct LogEntryRow {
 }
 impl Row for LogEntryRow {}
 
-/// Updates the blocklist and logs the moderation action. Returns `false` if the blocklist is full.
+/// Applies a moderator's action to the list of hidden users, records and blobs, and adds it to the
+/// moderation log. Returns `false` if that list is full.
 pub(super) fn apply_action(
     txn: &mut Transaction<'_>,
     action: ModerationAction,
@@ -71,7 +73,8 @@ pub(super) fn apply_action(
                 return Ok(false);
             }
             let since_ms = existing.as_ref().map_or(now, |existing| existing.since_ms);
-            // Deletion is permanent, so hiding the target again must not clear the flag.
+            // Keep `is_removed` set if it was set before. Hiding the content again does not restore
+            // deleted data.
             let is_removed = action == ModerationAction::Removed
                 || existing.is_some_and(|existing| existing.is_removed);
             txn.put(key, &BlocklistRow { reason: reason.to_owned(), since_ms, is_removed });

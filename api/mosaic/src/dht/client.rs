@@ -72,8 +72,8 @@ impl DhtClient {
                 let node =
                     tokio::task::spawn_blocking(connect).await.map_err(io::Error::other)??;
                 let node = node.as_async();
-                // A DHT node that failed to bootstrap never recovers. The next attempt builds a new
-                // node, which resolves the addresses again.
+                // A DHT node that failed to join the DHT never recovers, so drop it. The next
+                // attempt builds a new node, which looks up the bootstrap addresses in DNS again.
                 if node.bootstrapped().await {
                     return Ok(node);
                 }
@@ -119,8 +119,8 @@ impl DhtClient {
     }
 }
 
-/// A filter that rejects all incoming DHT requests, so that the relay stores no data for other DHT
-/// nodes.
+/// Rejects all requests from other nodes of the BitTorrent DHT, so that the relay stores no data
+/// for them.
 #[derive(Clone, Debug)]
 struct DenyAllRequests;
 

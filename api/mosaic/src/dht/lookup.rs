@@ -14,8 +14,8 @@ use crate::{
     limits::read::ReadLimiter,
 };
 
-/// The rate limit cost of one DHT lookup, in cluster reads. A lookup contacts dozens of remote
-/// nodes.
+/// One DHT lookup counts as this many cluster reads toward a client's rate limit. The cost is high
+/// because a lookup contacts dozens of remote nodes.
 const LOOKUP_COST: usize = 500;
 
 /// Handles clients' DHT lookups.
@@ -79,8 +79,8 @@ impl DhtLookup {
         {
             return Ok(Ok(Some(format_server_urls(&self.urls).into())));
         }
-        // Bypass the cache when a client looks up its own key, because the client is probably about
-        // to update that entry.
+        // Use the cached DHT result, except when a client looks up its own key. That client is
+        // probably about to update its entry and needs the latest version.
         if let Some(cached) = self.dht.lookups.get(kind, key)
             && client.key.get() != Some(&key)
         {
@@ -91,8 +91,8 @@ impl DhtLookup {
             return Ok(Err(ResultCode::TOO_FAST));
         }
         let remote = self.dht.get(kind, &key).await?;
-        // An entry that this cluster publishes may have expired from the DHT, or may not have
-        // reached it yet.
+        // Also consider this cluster's own copy of the entry. The DHT may have dropped the entry,
+        // or may not have received it yet.
         let local = self.publisher.load_publication(kind, key).await?;
         let local = local.map(|local| (local.seq, Bytes::from(local.text)));
         let latest = remote.into_iter().chain(local).max_by_key(|(seq, _)| *seq);

@@ -127,8 +127,8 @@ impl DhtPublisher {
             ScheduleResult::Superseded => return Ok(ResultCode::DUPLICATE),
             ScheduleResult::Full => return Ok(ResultCode::TEMPORARY_ERROR),
         }
-        // Publish immediately, so that a lookup through another server finds the entry. If the put
-        // fails, the publisher task retries later.
+        // Put the user's server list in the DHT immediately, so that lookups through other servers
+        // find it. If this fails, the background task retries later.
         if self.dht.put(bootstrap).await == PutResult::Superseded {
             self.remove_publication(BootstrapKind::User, user, Some(bootstrap.seq)).await?;
             return Ok(ResultCode::DUPLICATE);
@@ -204,8 +204,8 @@ impl DhtPublisher {
         if existing.as_ref().is_some_and(|existing| existing.text == text) {
             return Ok(());
         }
-        // The sequence number is based on the clock, so it still increases after an old backup is
-        // restored.
+        // Use the current Unix time as the DHT entry's sequence number, so that the number still
+        // increases after an old backup is restored.
         let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
         let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
         let Some(bootstrap) = self.identity.sign_bootstrap(seq, text) else { return Ok(()) };
@@ -274,8 +274,8 @@ impl DhtPublisher {
                     )
                     .await?;
             }
-            // If this is the cluster's own entry, the publisher task recreates it with a higher
-            // sequence number.
+            // The DHT has a newer version, so stop publishing this one. If the entry lists this
+            // cluster's own URLs, the background task recreates it with a higher sequence number.
             PutResult::Superseded => {
                 self.remove_publication(kind, key, Some(bootstrap.seq)).await?
             }

@@ -1,4 +1,8 @@
-//! Stored DHT publications and their republication schedule.
+//! Stores the entries that the cluster publishes in the DHT, and the time at which each must be
+//! published again.
+//!
+//! The table shows each row's key, with sizes in bytes, and its value. `subject` tells whether the
+//! entry describes a server or a user.
 //!
 //! ```text
 //! (empty key)                        CountRow: the number of publications
@@ -18,12 +22,14 @@ pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Delay before a failed DHT publication is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5 * 60);
-/// Time for which a user's entry is republished after the user's last request.
+/// Time for which the cluster keeps publishing a user's server list in the DHT after the user last
+/// asked it to.
 const USER_PUBLICATION_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Maximum number of stored publications. One node can republish this many within an hour.
 const MAX_PUBLICATIONS: u64 = 10_000;
 
-/// The kinds of DHT entries, in the order in which they are published.
+/// The order in which DHT entries are published: the cluster's own URLs first, then the server
+/// lists of users.
 const PUBLISH_ORDER: [BootstrapKind; 2] = [BootstrapKind::Server, BootstrapKind::User];
 
 /// Returns the id of the single entity that stores DHT publications.
@@ -45,15 +51,17 @@ struct PublicationRow {
     text: String,
     #[serde(with = "serde_bytes")]
     signature: [u8; 64],
-    /// The time of the next publication, in milliseconds since the Unix epoch.
+    /// Time at which this entry must next be published in the DHT, in milliseconds since the Unix
+    /// epoch.
     due_ms: u64,
-    /// The time of the owner's last request to publish, in milliseconds since the Unix epoch.
+    /// Time at which the entry's owner last asked for it to be published in the DHT, in
+    /// milliseconds since the Unix epoch.
     requested_ms: u64,
 }
 impl Row for PublicationRow {}
 
-/// Returns the key byte for an entry kind. The cluster's own entry sorts before the entries of
-/// users.
+/// Returns the byte that represents the kind of a DHT entry in row keys: 0 for a server and 1 for a
+/// user. The cluster's own entry therefore sorts first.
 fn kind_tag(kind: BootstrapKind) -> u8 {
     u8::from(kind == BootstrapKind::User)
 }
@@ -89,13 +97,14 @@ pub(super) fn load(
 /// The outcome of scheduling a DHT publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ScheduleResult {
-    /// The entry will be published.
+    /// The entry was stored and will be published in the DHT.
     #[serde(rename = "Told")]
     Scheduled,
     /// An entry with a higher sequence number is already scheduled.
     #[serde(rename = "Older")]
     Superseded,
-    /// The limit of `MAX_PUBLICATIONS` entries has been reached.
+    /// The entry was rejected, because the cluster already publishes `MAX_PUBLICATIONS` entries in
+    /// the DHT.
     Full,
 }
 
@@ -120,7 +129,8 @@ pub(super) fn schedule(
             txn.put("", &CountRow(count + 1));
         }
     }
-    // Repeating a request with the same sequence number does not cause extra publications.
+    // If the same version of the entry is submitted again, keep its next publication time. Repeated
+    // requests then cause no extra DHT traffic.
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (text, signature) = (text.clone(), *signature);
@@ -132,8 +142,10 @@ pub(super) fn schedule(
     Ok(ScheduleResult::Scheduled)
 }
 
-/// Returns the schedule rows that are due. Rows dated implausibly far ahead count as due, because
-/// the clock has been set back.
+/// Returns the rows of the DHT entries that should be published now.
+///
+/// This includes entries that are scheduled more than two republish intervals ahead, which happens
+/// only if the clock has been set back.
 fn find_due(
     txn: &mut Transaction<'_>,
     kind: BootstrapKind,
@@ -157,8 +169,8 @@ pub(super) fn is_due(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(false)
 }
 
-/// Claims up to `limit` due entries for the caller to publish. The entries are not due again for an
-/// hour, so other nodes skip them.
+/// Returns up to `limit` entries that the caller must now publish in the DHT. Their next
+/// publication is moved one hour ahead, so that other nodes do not publish them too.
 pub(super) fn claim_due(
     txn: &mut Transaction<'_>,
     limit: usize,
@@ -215,8 +227,8 @@ pub(super) fn schedule_retry(
     Ok(())
 }
 
-/// Removes a key's publication. If `seq` is given, the publication is removed only if it has that
-/// sequence number.
+/// Stops publishing the DHT entry of a user or server. If `seq` is given, does so only if the
+/// stored entry has that sequence number.
 pub(super) fn remove(
     txn: &mut Transaction<'_>,
     kind: BootstrapKind,

@@ -1,4 +1,4 @@
-//! Per-address rate limit on the work that reads cause.
+//! Limits how much CPU time the read requests from one client IP address may use.
 
 use heliograph_cluster_api::{Cluster, entities::Entities};
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
@@ -6,17 +6,20 @@ use tokio::time::Instant;
 
 use crate::{error::MosaicError, records::rows::AUTHOR};
 
-/// The cost of one read of a page of records, in work units. One unit is roughly the CPU time that
-/// reading 1 KiB from a shard takes.
+/// Cost of reading one page of records, in the units of the read rate limit. One unit is roughly
+/// the CPU time needed to read 1 KiB from a shard.
 pub(crate) const WORK_PER_READ: u32 = 64;
-/// The work that one address may cause: 100 reads per second, and 5,000 in a burst.
+/// Rate limit on reads for one client IP address: 100 pages of records per second, with a burst of
+/// 5,000.
 const WORK_RATE: Rate = Rate { per_second: 100 * WORK_PER_READ, burst: 5_000 * WORK_PER_READ };
-/// Bytes read from a shard per work unit.
+/// Number of bytes read from a shard that cost one unit of a client's read rate limit.
 const BYTES_PER_WORK: usize = 1024;
-/// Number of single-key shard lookups that cost as much as reading one page of records.
+/// For a client's read rate limit, looking up one key on this many shards costs as much as reading
+/// one page of records.
 pub(crate) const SHARD_LOOKUPS_PER_READ: usize = 8;
 
-/// Charges the cost of reads to client addresses.
+/// Rate limiter for Mosaic reads. It counts the estimated cost of each read toward the limit of the
+/// client's IP address.
 pub(crate) struct ReadLimiter {
     entities: Entities,
     work_limiter: RateLimiter<ClientAddr>,
@@ -36,9 +39,10 @@ impl ReadLimiter {
         self.charge_work(client_addr, reads.saturating_mul(WORK_PER_READ as usize))
     }
 
-    /// Charges for work before it is done.
+    /// Counts `work` cost units toward the read rate limit of a client's IP address. Call this
+    /// before doing the work.
     ///
-    /// Fails with [`MosaicError::RateLimited`] if the address cannot afford the work.
+    /// Fails with [`MosaicError::RateLimited`] if the limit would be exceeded.
     pub(crate) fn charge_work(
         &self,
         client_addr: &ClientAddr,
@@ -54,8 +58,10 @@ impl ReadLimiter {
         status.check().map_err(|_| MosaicError::RateLimited)
     }
 
-    /// Charges for bytes that were read. Their number is not known in advance, so this may put the
-    /// address in debt, which makes its next read fail.
+    /// Counts bytes that were already read toward the read rate limit of a client's IP address.
+    ///
+    /// The number of bytes is not known before the read, so this call may exceed the limit. The
+    /// client's next read then fails.
     pub(crate) fn charge_bytes(&self, client_addr: &ClientAddr, bytes: usize) {
         let work = u32::try_from(bytes / BYTES_PER_WORK).unwrap_or(u32::MAX);
         if work > 0 {
@@ -68,7 +74,8 @@ impl ReadLimiter {
         }
     }
 
-    /// Charges for looking up one key in the indexes of all shards.
+    /// Counts a lookup of one key in the indexes of all shards toward the read rate limit of a
+    /// client's IP address.
     pub(crate) fn charge_index_lookup(&self, client_addr: &ClientAddr) -> Result<(), MosaicError> {
         self.charge_reads(
             client_addr,

@@ -3,19 +3,23 @@
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::Instant;
 
-/// Per-address rate limit on submitted records, above what the users of a busy gateway write.
+/// Rate limit on the records submitted from one IP address. It is higher than what all users behind
+/// a busy gateway write together.
 ///
-/// Each tag counts as one more record, because it causes a write to the tag's entity.
+/// Each tag of a record counts as one more record, because it causes a separate write to that tag's
+/// list of records.
 const RECORD_RATE: Rate = Rate { per_second: 4, burst: 500 };
 /// Per-address rate limit on the size of records and blobs, in KiB. The limit is low because the
 /// data is stored permanently.
 const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
-/// Per-address rate limit on key schedules that would otherwise be rejected: a burst of 10, then
-/// one every 10 minutes.
+/// Rate limit, per IP address, on key schedules (lists of a user's subkeys) that are accepted as an
+/// exception: from authors who are not users of this server, or on a full disk. It allows a burst
+/// of 10, then one every 10 minutes.
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
 
-/// Charges submitted data to client addresses.
+/// Rate limiter for Mosaic writes. It limits the number and size of the records and blobs that each
+/// client IP address submits.
 pub(crate) struct WriteLimiter {
     record_limiter: RateLimiter<ClientAddr>,
     schedule_limiter: RateLimiter<ClientAddr>,

@@ -1,5 +1,5 @@
-//! The approval queue for outside replies under
-//! [`InboxPolicy::Moderated`](crate::InboxPolicy::Moderated).
+//! Lets operators approve or decline replies from authors who are not users of this server. Used
+//! with [`InboxPolicy::Moderated`](crate::InboxPolicy::Moderated).
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,17 +19,22 @@ use crate::{
     },
 };
 
-/// Maximum number of unapproved records that are listed or counted.
+/// Maximum number of records awaiting a moderator's approval that the admin API lists, and that the
+/// metric counts.
 const PAGE_SIZE: usize = 100;
-/// Maximum number of index pages scanned for unapproved records, which takes a few seconds. If
-/// hidden records fill more pages, the operator must remove some.
+/// Maximum number of index pages that are scanned to find records awaiting approval. Scanning this
+/// many takes a few seconds.
+///
+/// Records that an operator has hidden stay in the index. If they fill more pages than this, the
+/// operator must delete some.
 const MAX_SCANNED_PAGES: usize = 1000;
 /// Maximum number of characters shown per record, the same as on the HTML pages.
 const MAX_PREVIEW_CHARS: usize = 2000;
 /// Interval between updates of the unapproved records gauge.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Lists, approves and declines outside replies.
+/// Admin service that lists, approves and declines replies from authors who are not users of this
+/// server.
 pub(crate) struct ApprovalQueue {
     blocklist: Arc<Blocklist>,
     records: Arc<RecordStore>,
@@ -77,8 +82,8 @@ impl ApprovalQueue {
         .await
     }
 
-    /// Handles `POST unapproved/{key}/decline`, which leaves a record visible only to its author
-    /// and the notified users.
+    /// Handles `POST unapproved/{key}/decline`, with which an operator refuses to make a reply
+    /// public. Only its author and the users that it notifies can read it.
     pub(crate) async fn decline(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.moderate(
             ModerationTarget::from_request(ctx)?,
@@ -139,7 +144,8 @@ impl ApprovalQueue {
             if stored.audience == Audience::ByKind {
                 return Err(not_found());
             }
-            // Write the moderation log first, so that no action takes effect without a log entry.
+            // Add the moderator's decision to the moderation log before changing who can read the
+            // record, so that no decision takes effect without a log entry.
             self.blocklist.record_moderation(action, &target, "").await?;
             self.records.set_audience(&stored.record, audience).await?;
         }

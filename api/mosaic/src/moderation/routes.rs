@@ -24,7 +24,8 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Time for all nodes to load a blocklist change and finish the submissions already in progress.
+/// Time to wait between hiding content and deleting it. During this time, all nodes load the new
+/// blocklist and finish the submissions that were already in progress.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// Maximum length of a moderation reason, in characters.
 const MAX_REASON_CHARS: usize = 200;
@@ -76,7 +77,8 @@ impl ModerationService {
         }
         self.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
         if remove {
-            // Nodes keep accepting the hidden content until they have loaded the new blocklist.
+            // Wait before deleting the content. Until a node has loaded the new blocklist, it still
+            // accepts new submissions of that content.
             sleep(PROPAGATION_DELAY).await;
             self.remove_target(&target).await?;
             self.blocklist.record_moderation(ModerationAction::Removed, &target, &reason).await?;

@@ -32,7 +32,7 @@ pub(crate) async fn serve_tcp(
     let draining = client.draining.clone();
     let mut task = pin!(stream::serve(stream, client, handlers, IO_TIMEOUT));
     tokio::select! {
-        biased; // A finished stream needs no shutdown notice.
+        biased; // If the stream has ended, return without sending a shutdown notice.
         () = &mut task => return,
         () = conn.drain_requested() => draining.cancel(),
     }
@@ -64,7 +64,8 @@ pub(crate) async fn serve_quic(
     client.draining.cancel();
     let graceful_close = async {
         while streams.join_next().await.is_some() {}
-        // The client closes the connection after it has read the final messages.
+        // Wait for the client to close the connection, which it does after reading the server's
+        // final messages.
         while quic.accept_bi().await.is_some() {}
     };
     let _ = timeout(CLOSE_GRACE_PERIOD, graceful_close).await;

@@ -19,12 +19,13 @@ const READ_AHEAD_BYTES: usize = 16 * 1024;
 /// The read half of a client stream, with a read-ahead buffer for batching submissions.
 pub(crate) struct StreamReader {
     stream: ReadHalf<Box<dyn Io>>,
-    /// Bytes that were read ahead and are not consumed yet.
+    /// Bytes that were read from the stream in advance and have not been parsed yet.
     buffered: Bytes,
-    /// Memory reserved for the read-ahead buffer and for the submissions last taken from it.
+    /// Memory reserved for `buffered`, and for the submitted records that were last taken from that
+    /// buffer.
     reservation: MemoryReservation,
-    /// An error that occurred after the buffered bytes. The error is saved because QUIC reports a
-    /// stream reset only once.
+    /// A read error to report once the buffered bytes have been consumed. It must be saved, because
+    /// QUIC reports a stream reset only once.
     pending_error: Option<io::Error>,
 }
 
@@ -51,8 +52,9 @@ impl StreamReader {
         iter::from_fn(|| self.take_submission(predicate)).take(limit).collect()
     }
 
-    /// Buffers the bytes that are already available. Does nothing if memory is short, so
-    /// submissions are then processed one at a time.
+    /// Reads the bytes that have already arrived on the stream into the buffer, without waiting.
+    /// Does nothing if too little memory is available. Submitted records are then processed one at
+    /// a time.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         if self.pending_error.is_some() || self.reservation.try_resize(READ_AHEAD_BYTES).is_err() {
             return;

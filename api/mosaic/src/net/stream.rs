@@ -32,7 +32,8 @@ use crate::{
     writer::{HASH_BYTES, READ_BYTES, StreamWriter},
 };
 
-/// Time after which a silent single-stream client without subscriptions is disconnected.
+/// Time after which a TCP or WebSocket client is disconnected if it sends nothing and has no
+/// subscriptions.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The handlers that a stream dispatches its requests to.
@@ -46,7 +47,7 @@ pub(crate) struct Handlers {
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) uploads: BlobUploader,
     pub(crate) lookups: DhtLookup,
-    /// The CPU budget for the tasks that connections spawn.
+    /// Limits the CPU time of the tasks that client connections spawn.
     pub(crate) cpu: CpuBudget,
 }
 
@@ -148,11 +149,12 @@ impl StreamSession {
         }
     }
 
-    /// Keeps serving subscriptions after the client has closed its sending side of the stream.
+    /// Keeps sending records for the stream's subscriptions after the client has closed its sending
+    /// side of the QUIC stream.
     async fn serve_half_closed(&mut self, draining: &CancellationToken) -> io::Result<()> {
         let all_finished = async { while self.subscription_tasks.join_next().await.is_some() {} };
         tokio::select! {
-            biased; // Draining takes priority, so that the client receives the shutdown notice.
+            biased; // Check for a node drain first, so that the client gets the shutdown notice.
             () = draining.cancelled() => {}
             () = self.writer.broken.cancelled() => return Ok(()),
             () = all_finished => return Ok(()),
@@ -172,11 +174,12 @@ impl StreamSession {
         let mut header = [0; HEADER_BYTES];
         let mut read_header = pin!(self.reader.read_exact(&mut header));
         loop {
-            // Subscribers may stay silent indefinitely. QUIC streams do not time out here, because
-            // QUIC limits the number of open streams.
+            // Apply the idle timeout only to a TCP or WebSocket client without subscriptions,
+            // because a subscriber may send nothing for a long time. QUIC streams need no timeout
+            // here, since QUIC limits how many are open.
             let can_time_out = self.client.is_single_stream && self.subscription_tasks.is_empty();
             tokio::select! {
-                biased; // Prefer data that has already arrived over the idle timeout.
+                biased; // If data has arrived, read it even if the idle timeout has also passed.
                 result = &mut read_header => {
                     result?;
                     break;
@@ -251,7 +254,8 @@ impl StreamSession {
     async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
         let (client, handlers, writer) = (&self.client, &self.handlers, &self.writer);
         match message {
-            // A starting node must not serve content before it has loaded the blocklist.
+            // Reject read requests until a starting node has loaded the blocklist. Otherwise, the
+            // node could serve content that an operator has hidden.
             MosaicMessage::Get(query_id, _)
             | MosaicMessage::Query(query_id, ..)
             | MosaicMessage::Subscribe(query_id, ..)
@@ -362,8 +366,8 @@ impl StreamSession {
             let subscriber =
                 Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
             let result = handlers.subscriptions.handle_subscribe(&subscriber, limit, &filter).await;
-            // A cancelled subscription needs no further response. Otherwise, free the query id so
-            // that the client can subscribe again.
+            // If the server ended the subscription, free its query id for reuse and tell the
+            // client. If the subscription was cancelled, no further response is needed.
             if !cancel.is_cancelled()
                 && let Some(result) = result.transpose()
             {

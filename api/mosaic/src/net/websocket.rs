@@ -21,10 +21,11 @@ use crate::{
 
 /// The WebSocket endpoint. Mosaic server URLs cannot have any other path.
 pub(crate) const PATH: &str = "/";
-/// Timeout for reading or writing one chunk of a message.
+/// Timeout for reading or writing one chunk of a Mosaic message over WebSocket.
 ///
-/// A write waits for the previous message, which may be 1 MB on a 12 kbit/s link. The WebSocket
-/// layer disconnects a fully stalled client sooner.
+/// It is long because a write must wait until the previous message has been sent, which may be 1 MB
+/// on a 12 kbit/s link. If a client stops reading completely, the WebSocket layer disconnects it
+/// sooner.
 const IO_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// The WebSocket subprotocol name of Mosaic.
 pub(crate) const SUBPROTOCOL: &str = "mosaic2025";
@@ -81,15 +82,15 @@ pub(crate) fn accept(
         let key: PublicKey = key.parse().map_err(|_| {
             reject("The X-Mosaic-Authenticate-As header is not a valid public key.")
         })?;
-        // The server signs any nonce on request, so any client could otherwise authenticate with
-        // the server's key.
+        // Reject the server's own key as a client key. The server signs any nonce on request, so a
+        // client could ask the server to sign its own challenge.
         if endpoint.identity.public_key() == Some(key) {
             return Err(reject("Clients cannot authenticate with the server's own key."));
         }
         let mut nonce = [0; 32];
         endpoint.env.entropy.fill(&mut nonce);
-        // The nonce includes the server's key, so that a client can detect a challenge forwarded by
-        // another server.
+        // Put the server's public key in the nonce that the client must sign. The client can then
+        // detect a malicious server that forwards another server's nonce.
         let server = endpoint.identity.public_key().ok_or(codes::UNAVAILABLE)?;
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
         Ok::<_, Problem>(AuthChallenge { key, nonce })

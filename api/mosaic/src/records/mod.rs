@@ -31,8 +31,9 @@ impl EntityHandler for AuthorHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // Both kinds of timer carry a byte string. An ephemeral record's timer carries the record
-        // id, which is shorter than a lease key.
+        // Two timers send a byte string here, and its length tells them apart. A short-lived
+        // (ephemeral) record's timer holds the 48-byte record id. An anonymous record's timer holds
+        // the longer key of its `Lease` row.
         let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
             Ok(id) => rules::expire_ephemeral(txn, &EphemeralExpiry(id))?,
@@ -42,7 +43,7 @@ impl EntityHandler for AuthorHandler {
     }
 }
 
-/// The handler for tag entities, which maintains the list of records that have a tag.
+/// Handler that maintains, for each tag, the list of the records that have that tag.
 pub(crate) struct TagHandler;
 
 impl EntityHandler for TagHandler {
@@ -59,7 +60,8 @@ impl EntityHandler for TagHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // The only messages from a tag entity are its own expiry timers.
+        // A message from a tag entity is this entity's own timer, which expires a short-lived
+        // record. All other messages add a record to the tag's list or remove one.
         match message.from.kind {
             TAG => rules::expire_ephemeral(txn, &message.decode()?)?,
             _ => rules::apply_tag_update(txn, message.decode()?)?,

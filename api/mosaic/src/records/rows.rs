@@ -53,7 +53,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const AUTHOR: EntityKind = EntityKind(30);
 /// The entity kind that stores the server key.
 pub(crate) const SERVER: EntityKind = EntityKind(32);
-/// The entity kind that lists the records with one tag.
+/// Kind of the stored entities that each list all records that have one particular tag.
 pub(crate) const TAG: EntityKind = EntityKind(33);
 
 /// Returns the id of the entity that stores a user's records.
@@ -68,8 +68,8 @@ pub(crate) fn tag_entity(tag: Tag<'_>) -> EntityId {
     EntityId::new(TAG, &hash.to_hex()[..32]).expect("32 hex digits are a valid entity key")
 }
 
-/// The sort key of a record: its id with the timestamp bits inverted, so that the newest record
-/// sorts first.
+/// The key by which records are sorted in storage. It is the record's id with the timestamp bits
+/// inverted, so that the newest record sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct RecordPosition(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
 
@@ -86,14 +86,16 @@ impl RecordPosition {
         Reference(invert_timestamp(self.0))
     }
 
-    /// Returns the position that sorts before all records created at or before `time`.
+    /// Returns the first sort key in the range of records created at or before `time`. Records sort
+    /// newest first.
     pub(crate) fn first_until(time: Timestamp) -> Self {
         let mut id = [0; Self::BYTES];
         id[..8].copy_from_slice(&time.0.to_be_bytes());
         Self(invert_timestamp(id))
     }
 
-    /// Returns the position that sorts after all records created at or after `time`.
+    /// Returns the last sort key in the range of records created at or after `time`. Records sort
+    /// newest first.
     pub(crate) fn last_since(time: Timestamp) -> Self {
         let mut position = Self::first_until(time);
         position.0[8..].fill(0xff);
@@ -121,7 +123,7 @@ pub(crate) fn record_key(position: &RecordPosition) -> Vec<u8> {
     [b"r", &position.0[..]].concat()
 }
 
-/// Returns the key of an anonymous record's lease.
+/// Returns the key of the row that stores when an anonymously submitted record expires.
 pub(crate) fn lease_key(position: &RecordPosition) -> Vec<u8> {
     position.to_key(b"l")
 }
@@ -136,8 +138,8 @@ pub(crate) fn signer_prefix(key: &PublicKey) -> Vec<u8> {
     [b"g", &key.0[..]].concat()
 }
 
-/// Returns the index key prefix for records that link to a blob and have `key` as their author or
-/// signer.
+/// Returns the index key prefix for finding the records that link to the blob `hash` and were
+/// written or signed by `key`.
 pub(crate) fn blob_link_prefix(hash: &[u8; 32], key: &PublicKey) -> Vec<u8> {
     [b"b", &hash[..], &key.0].concat()
 }
@@ -150,7 +152,7 @@ pub(crate) fn address_prefix(address: &Reference) -> Vec<u8> {
     [b"a", &address.0[..16]].concat()
 }
 
-/// Returns the row key of the arrival with sequence number `seq`.
+/// Returns the key of entry number `seq` in the list that orders records by when they were stored.
 pub(crate) fn arrival_key(seq: u64) -> Vec<u8> {
     [b"n", &seq.to_be_bytes()[..]].concat()
 }
@@ -170,7 +172,9 @@ pub(crate) fn revocation_key(key: &PublicKey) -> Vec<u8> {
     [b"x", &key.0[..]].concat()
 }
 
-/// Returns the index key prefix for key schedules that contain this subkey's attestation.
+/// Returns the index key prefix for finding the user that a subkey belongs to. The entries refer to
+/// key schedules (users' lists of subkeys) in which the subkey has signed that it belongs to the
+/// user.
 pub(crate) fn attestation_prefix(key: &PublicKey) -> Vec<u8> {
     [b"m", &key.0[..]].concat()
 }
@@ -180,10 +184,10 @@ pub(crate) fn tombstone_key(name: &[u8]) -> Vec<u8> {
     [b"w", name].concat()
 }
 
-/// The record counters of an author or tag entity.
+/// Counters for the records of one author, or for the records with one tag.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CountersRow {
-    /// The sequence number for the next record that arrives.
+    /// Sequence number for the next record that is added to this author's or this tag's list.
     pub(crate) next_seq: u64,
     /// The number of stored records, excluding ephemeral records.
     pub(crate) stored: u64,
@@ -195,20 +199,23 @@ impl Row for CountersRow {}
 pub(crate) struct RecordRow {
     /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
-    /// The record's arrival sequence number in this entity.
+    /// Sequence number that gives the order in which this record was added to its author's or its
+    /// tag's list.
     pub(crate) seq: u64,
     /// The record's bytes, or a reference to them.
     pub(crate) content: RecordContent,
     pub(crate) audience: Audience,
     pub(crate) signer: SignerRow,
-    /// The prefixes of the record's index keys, other than those derived from its kind, audience
-    /// and signer.
+    /// Prefixes of the record's additional keys in the shard's index, for the blobs that it links
+    /// to and the subkeys that it lists. The other index keys are computed from the record's kind,
+    /// audience and signer.
     pub(crate) index_prefixes: Vec<Bytes>,
 }
 impl Row for RecordRow {}
 
 impl RecordRow {
-    /// Returns the number of the record's bytes that are stored in this row.
+    /// Returns the size of the record if this row contains the record itself, and 0 if the record
+    /// is stored elsewhere.
     pub(crate) fn inline_bytes(&self) -> usize {
         match &self.content {
             RecordContent::Inline(bytes) => bytes.len(),
@@ -216,7 +223,8 @@ impl RecordRow {
         }
     }
 
-    /// Creates a row that refers to a record stored in its author's entity.
+    /// Creates a row without content that points to a record by its author. The record itself is
+    /// stored with that author's other records.
     pub(crate) fn reference(seq: u64, author: AuthorKey) -> Self {
         let (content, audience) = (RecordContent::AtAuthor(author), Audience::ByKind);
         Self {
@@ -248,7 +256,8 @@ impl SignerRow {
 /// The set of clients that may read a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Audience {
-    /// The record's kind determines who can read it.
+    /// The server adds no restriction. The read access flags in the record's kind determine who can
+    /// read it.
     #[serde(rename = "OfKind")]
     ByKind,
     /// Only the author and the notified users can read the record, although its kind is public.
@@ -264,9 +273,10 @@ pub(crate) enum RecordContent {
     /// The bytes are stored in the row itself.
     #[serde(rename = "Here")]
     Inline(Bytes),
-    /// The record is too large for a row and is stored as a blob.
+    /// The record is too large for a row. Its bytes are in the blob store, and the row holds this
+    /// reference.
     Blob(Blob),
-    /// The record is stored in its author's entity.
+    /// The row only points to the record, which is stored with the other records of this author.
     #[serde(rename = "Of")]
     AtAuthor(AuthorKey),
 }
@@ -276,7 +286,7 @@ pub(crate) enum RecordContent {
 pub(crate) struct MarkerRow(pub(crate) bool);
 impl Row for MarkerRow {}
 
-/// An entry in an entity's list of records in arrival order.
+/// One entry in the list that orders an author's or a tag's records by when they were stored.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ArrivalRow {
     pub(crate) position: RecordPosition,
@@ -290,34 +300,38 @@ impl Row for ArrivalRow {}
 pub(crate) struct AuthorKey(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for AuthorKey {}
 
-/// A message that updates a tag entity's list of records.
+/// Internal message that adds a record to the list of records with one tag, or removes it from that
+/// list.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum TagUpdate {
-    /// A record with this tag was stored in its author's entity.
+    /// A record with this tag was stored, and must be added to the tag's list.
     #[serde(rename = "There")]
     Added { position: RecordPosition, kind: u64, author: AuthorKey, is_ephemeral: bool },
-    /// A record with this tag was removed.
+    /// A record with this tag was deleted, and must be removed from the tag's list.
     #[serde(rename = "Gone")]
     Removed { position: RecordPosition, kind: u64 },
 }
 impl Row for TagUpdate {}
 
-/// A row that stores a record position: either the current key schedule or the newest withdrawn
-/// record.
+/// Row that holds the sort key of a record. It has two uses: to identify a user's current key
+/// schedule (list of subkeys), and to mark the newest record that an author's deletion request
+/// covers.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PositionRow(pub(crate) RecordPosition);
 impl Row for PositionRow {}
 
-/// The Mosaic timestamp until which a subkey is valid. See [`heliograph_mosaic_wire::subkeys`].
+/// Row that holds the Mosaic timestamp until which a user's subkey may sign records. See
+/// [`heliograph_mosaic_wire::subkeys`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SubkeyRow(pub(crate) u64);
 impl Row for SubkeyRow {}
 
 impl SubkeyRow {
-    /// Returns `true` if the subkey was valid both when a record was created and when it was
-    /// received.
+    /// Returns `true` if the subkey was valid both at the record's creation time and when the
+    /// server received the record.
     ///
-    /// An attacker with a stolen key can backdate a record, but cannot change its time of receipt.
+    /// Both times are checked because an attacker with a stolen key can give a record an old
+    /// creation time, but cannot change when the server received it.
     pub(crate) fn is_valid_for(self, created_at: Timestamp, received_ms: u64) -> bool {
         created_at.max(timestamp_from_ms(received_ms)).0 < self.0
     }

@@ -24,28 +24,33 @@ use super::{
 };
 use crate::lease::{Expiry, Lease, record_cost};
 
-/// Time for which an ephemeral record stays available to subscribers, long enough to survive a
-/// leader failure.
+/// Time for which an ephemeral record, which is only for current subscribers, stays available to
+/// them. This is long enough for the shard to replace a failed leader.
 ///
-/// Older ephemeral records are rejected to prevent replays.
+/// Ephemeral records older than this are rejected, so that they cannot be replayed.
 pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of tags on a record. The server indexes every tag, and rejects a record with
 /// more.
-/// Each tag costs another shard as much as a message. With 64 tags, a key schedule that replaces
-/// another one still fits in one change.
+///
+/// Indexing one tag causes as much work on another shard as storing a message. With 64 tags, a
+/// user's key schedule can still be replaced in a single transaction.
 pub(crate) const MAX_TAGS: usize = 64;
-/// Maximum number of records listed per tag. The oldest arrivals are evicted, so an attacker cannot
-/// block an inbox by filling it.
+/// Maximum number of records listed per tag. At the limit, the record that was added first is
+/// dropped from the list. An attacker therefore cannot block new records to a user by filling that
+/// user's list.
 const MAX_RECORDS_PER_TAG: u64 = 100_000;
-/// Maximum number of submissions that are processed together. Fourteen records of 16 KiB use about
-/// half of the bytes that a change may have.
+/// Maximum number of submitted records that are processed together. 14 records of 16 KiB use about
+/// half of the size limit of one transaction.
 pub(crate) const MAX_BATCH_RECORDS: usize = 14;
-/// Maximum number of records that one change erases. Reading them takes at most 300 KiB.
+/// Maximum number of records that one transaction deletes. Reading this many takes at most about
+/// 300 KiB.
 const MAX_ERASED_RECORDS: usize = 19;
-/// Upper bound on the rows, index keys, timers and messages that storing or removing a record
-/// takes, not counting those for its tags.
+/// Upper bound on the transaction operations needed to store or remove one record, without its
+/// tags. Each row, index key, timer and internal message counts as one operation.
 const PARTS_PER_RECORD: usize = 16;
-/// A tag takes one message. A link to a blob also takes index keys for the author and the signer.
+/// Upper bound on the transaction operations for one tag of a record. Every tag needs one internal
+/// message. A tag that links to a blob also needs two index keys, for the author and for the
+/// signer.
 const PARTS_PER_TAG: usize = 3;
 
 /// The outcome of storing a record.
@@ -56,10 +61,12 @@ pub(crate) enum StoreResult {
     /// The record was already stored.
     #[serde(rename = "Known")]
     Duplicate,
-    /// The record was already stored, with a smaller audience than its kind allows.
+    /// The record was already stored. Its kind is public, but the server currently shows it only to
+    /// its author and the users that it notifies.
     #[serde(rename = "Withheld")]
     DuplicateRestricted,
-    /// A newer record is stored at the same address.
+    /// The record was not stored, because a newer version with the same Mosaic address (nonce, kind
+    /// and author) is already stored.
     Superseded,
     /// The author has not authorized the key that signed the record.
     #[serde(rename = "Unsigned")]
@@ -68,13 +75,15 @@ pub(crate) enum StoreResult {
     Withdrawn,
 }
 
-/// The keys of the rows that decide whether a record can be stored.
+/// Keys of the rows that must be read to decide whether a record can be stored.
 struct CheckKeys {
     /// The key of the record's own row.
     row_key: Vec<u8>,
-    /// The keys of the tombstones for all of the author's records and for this record alone.
+    /// Keys of the two rows that would mark this record as deleted by its author. The first covers
+    /// all of the author's records, and the second covers only this record.
     tombstone_keys: [Vec<u8>; 2],
-    /// The key of the signer's authorization row, if the signer is not the author.
+    /// Key of the row that authorizes the record's signing subkey. `None` if the author's master
+    /// key signed the record.
     signer_key: Option<Vec<u8>>,
 }
 
@@ -97,7 +106,8 @@ impl CheckKeys {
     }
 }
 
-/// Prefetches in one round trip the rows that are always needed to check and store these records.
+/// Loads the rows that are needed to check and store these records into the transaction in one
+/// round trip, instead of one for each row.
 pub(crate) fn prefetch<'a>(
     txn: &mut Transaction<'_>,
     records: impl IntoIterator<Item = &'a Record>,
@@ -119,8 +129,8 @@ pub(crate) fn prefetch<'a>(
     txn.prefetch(ranges)
 }
 
-/// Returns the reason not to store a record, or `None` if the record should be stored. Call
-/// [`prefetch`] first.
+/// Checks whether a record should be stored. Returns `None` if it should, and otherwise the reason,
+/// such as a duplicate or an unauthorized signer. Call [`prefetch`] first.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
     let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
     let CheckKeys { row_key, tombstone_keys, signer_key } = CheckKeys::for_record(record);
@@ -129,8 +139,9 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
         let is_authorized = txn
             .get::<SubkeyRow>(signer_key)?
             .is_some_and(|key| key.is_valid_for(record.timestamp(), now));
-        // A subkey must not sign a key schedule. Otherwise it could authorize itself and never be
-        // revoked.
+        // Reject an unauthorized subkey. Also reject a key schedule (the list of authorized
+        // subkeys) signed by any subkey, because that subkey could then keep authorizing itself and
+        // never be revoked.
         if !is_authorized || kind == Kind::KEY_SCHEDULE {
             return Ok(Some(StoreResult::UnauthorizedSigner));
         }
@@ -152,9 +163,11 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
     Ok(is_superseded.then_some(StoreResult::Superseded))
 }
 
-/// Calls [`check`], and updates the lease if the record is a duplicate of an anonymous record.
+/// Calls [`check`], and updates the expiry if the record is already stored as anonymously submitted
+/// data.
 ///
-/// An anonymous duplicate renews the lease. Any other duplicate makes the record permanent.
+/// If the record is submitted anonymously again, its expiry timer restarts. Any other submission
+/// makes the record permanent.
 pub(crate) fn check_and_renew(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -170,7 +183,8 @@ pub(crate) fn check_and_renew(
     Ok(result)
 }
 
-/// Returns whether records of this kind can be anonymous data.
+/// Returns `true` if records of this kind can expire because they were submitted anonymously. That
+/// applies only to kinds that only the author may read.
 fn may_expire(kind: Kind) -> bool {
     kind.read_access() == Some(ReadAccess::AuthorOnly)
 }
@@ -194,7 +208,8 @@ fn grant_lease(
     lease_row.grant(txn, &lease_key(&RecordPosition::from_id(&record.id())), retention)
 }
 
-/// Removes the record whose lease's timer has fired, unless the lease was renewed or released.
+/// Removes an anonymously submitted record when its expiry timer fires. Does nothing if the
+/// record's lifetime has since been extended or made permanent.
 pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), TxnError> {
     let Some(lease) = expiry.check_expired(txn)? else { return Ok(()) };
     let position = RecordPosition::from_key(&expiry.0).ok_or(TxnError::Malformed)?;
@@ -202,7 +217,8 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
     remove(txn, &position, &Reference(address))
 }
 
-/// Removes a record for an operator. Unlike [`remove`], this also unlists a large record's tags.
+/// Removes a record at an operator's request. Unlike [`remove`], this also removes a large record
+/// from the per-tag lists of records.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
     let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
     let row = txn.get::<RecordRow>(record_key(&position))?;
@@ -212,8 +228,8 @@ pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), Tx
     remove(txn, &position, &record.address())
 }
 
-/// Returns `true` if a newer record is stored at the record's address. A record signed by a revoked
-/// key does not count.
+/// Returns `true` if a newer version of the record is stored, that is, a newer record with the same
+/// Mosaic address. A version signed by a revoked key does not count.
 fn is_superseded(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -223,7 +239,8 @@ fn is_superseded(
         .scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(&record.address()), 1)])?
         .pop();
     let current = current.and_then(|(key, signer)| Some((RecordPosition::from_key(&key)?, signer)));
-    // Positions break timestamp ties by id, so every server keeps the same record.
+    // Compare sort keys instead of timestamps. For equal timestamps the record id decides, so every
+    // server keeps the same version.
     let Some((newest, signer)) = current.filter(|(newest, _)| *newest < position) else {
         return Ok(false);
     };
@@ -233,17 +250,19 @@ fn is_superseded(
     Ok(row.is_some_and(|row| signer.is_valid_for(newest.id().timestamp(), row.received_ms)))
 }
 
-/// Options for storing a record.
+/// Settings for storing one record: who may read it, which subkeys it proves, and when it expires.
 pub(crate) struct StoreOptions {
     pub(crate) audience: Audience,
-    /// The attested subkeys, if the record is a key schedule. See
-    /// [`heliograph_mosaic_wire::attested_subkeys`].
+    /// If the record is a user's list of subkeys, the subkeys that have signed a statement that
+    /// they belong to the user. See [`heliograph_mosaic_wire::attested_subkeys`].
     pub(crate) attested: Vec<PublicKey>,
-    /// The time after which the record expires. `None` unless the record is anonymous.
+    /// Time for which the record is kept if it was submitted anonymously. `None` if the record is
+    /// permanent.
     pub(crate) retention: Option<Duration>,
 }
 
-/// Stores a verified record. `blob` holds the record's bytes if they are too large for a row.
+/// Stores a record whose signature has been verified. If the record is too large for a row, `blob`
+/// refers to its bytes in the blob store.
 pub(crate) fn store(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -259,7 +278,8 @@ pub(crate) fn store(
     let mut retention = options.retention;
     if kind.duplicate_handling() == DuplicateHandling::Replaceable {
         for older in positions_at_address(txn, &address, 1)? {
-            // An anonymous update must not cause permanent data to expire.
+            // If the older version of the record was permanent, make the new version permanent too.
+            // An anonymous submission must not cause permanent data to expire.
             if !has_lease(txn, &older, kind)? {
                 retention = None;
             }
@@ -298,8 +318,8 @@ pub(crate) fn store(
     Ok(StoreResult::New)
 }
 
-/// Announces a new record to its tag entities and, if the record is public, to the shard's change
-/// feed.
+/// Makes a new record visible to subscribers. Adds it to the list of each of its tags and, if it is
+/// public, to the shard's feed of new records.
 fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, audience: Audience) {
     let (position, kind, SignerRow(signer)) =
         (RecordPosition::from_id(&record.id()), record.kind(), SignerRow::from_record(record));
@@ -317,7 +337,8 @@ fn is_public(kind: Kind, audience: Audience) -> bool {
     kind.read_access() == Some(ReadAccess::Public) && audience == Audience::ByKind
 }
 
-/// Computes [`RecordRow::index_prefixes`] from a record's blob links and attested subkeys.
+/// Computes [`RecordRow::index_prefixes`]. There are prefixes for each blob that the record links
+/// to, and for each subkey in `attested`.
 fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     let keys = || SignerRow::from_record(record).key().into_iter().chain([record.author()]);
     let blobs = record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url);
@@ -346,8 +367,8 @@ fn index_keys(
     prefixes.into_iter().map(|prefix| position.to_key(&prefix)).chain([record_key(position)])
 }
 
-/// Changes the audience of a restricted record. A record that becomes public is announced again, so
-/// that subscribers receive it.
+/// Changes who may read a record that is currently visible only to its author and the users that it
+/// notifies. If the record becomes public, subscribers receive it as a new record.
 pub(crate) fn set_audience(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -373,9 +394,10 @@ pub(crate) fn set_audience(
     Ok(())
 }
 
-/// Returns the entities that index the record's tags, in the order of the tags.
+/// Returns, for each of the record's tags in order, the id of the entity that lists the records
+/// with that tag.
 pub(crate) fn tag_entities_in_order(record: &Record) -> impl Iterator<Item = EntityId> {
-    // Release 0.2 stored records with any number of tags.
+    // Use only the first `MAX_TAGS` tags. Records that release 0.2 stored may have more.
     record.tags().take(MAX_TAGS).map(tag_entity)
 }
 
@@ -384,7 +406,8 @@ pub(crate) fn tag_entities(record: &Record) -> BTreeSet<EntityId> {
     tag_entities_in_order(record).collect()
 }
 
-/// Returns how many of the leading records fit in one change. The first record always fits.
+/// Returns how many records, counted from the first, can be stored in one transaction. The result
+/// is at least 1.
 pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
     let parts = |tags| PARTS_PER_RECORD + PARTS_PER_TAG * tags;
     let mut total = 0;
@@ -398,7 +421,7 @@ pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> us
     records.into_iter().take_while(fits).count().max(1)
 }
 
-/// Returns an upper bound on the parts of a change that removing the record takes.
+/// Returns an upper bound on the number of transaction operations needed to remove the record.
 fn removal_parts(row: &RecordRow) -> usize {
     let tags = match &row.content {
         RecordContent::Inline(bytes) => {
@@ -415,7 +438,7 @@ fn notify_tags(txn: &mut Transaction<'_>, record: &Record, update: &TagUpdate) {
     }
 }
 
-/// Adds a record to a tag entity's lists, or removes it from them.
+/// Adds a record to the lists of records with one tag, or removes it from those lists.
 pub(crate) fn apply_tag_update(
     txn: &mut Transaction<'_>,
     update: TagUpdate,
@@ -444,8 +467,8 @@ pub(crate) fn apply_tag_update(
     Ok(())
 }
 
-/// Deletes the record row at `position` and its entries in the kind and arrival lists. The address
-/// list is left unchanged.
+/// Deletes the record's row, and its entries in the lists by kind and by arrival order. Its entry
+/// in the list by address is left unchanged.
 fn remove_from_lists(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -465,8 +488,9 @@ fn remove_from_lists(
 fn store_ephemeral(txn: &mut Transaction<'_>, position: RecordPosition, row: &RecordRow) {
     let id = position.id();
     txn.put(ephemeral_key(&id), row);
-    // The timestamp may be up to `EPHEMERAL_TTL` in the future, so keep the record twice as long to
-    // detect replays.
+    // Keep the record for twice `EPHEMERAL_TTL`, so that a replay is detected as a duplicate. Its
+    // timestamp may be up to `EPHEMERAL_TTL` in the future, so the server could accept it again for
+    // that long.
     txn.set_timer(id.0, 2 * EPHEMERAL_TTL, &EphemeralExpiry(id.0));
 }
 
@@ -483,7 +507,8 @@ pub(crate) fn expire_ephemeral(
     Ok(())
 }
 
-/// Appends a record to the arrival list and returns its sequence number.
+/// Appends a record to the list that orders records by when they were stored, and returns its
+/// sequence number in that list.
 fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
     let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
     txn.put(arrival_key(next_seq), &arrival_row);
@@ -497,10 +522,10 @@ fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<
     Ok(next_seq)
 }
 
-/// Erases one page of a user's records that are no newer than `newest`, starting at the address key
-/// `from`.
+/// Deletes one batch of a user's records. Records newer than `newest` are kept. The batch starts at
+/// the key `from` in the user's list of records by address.
 ///
-/// Returns the key at which to continue, or `None` after the last page.
+/// Returns the key at which the next batch starts, or `None` after the last batch.
 pub(crate) fn erase_page(
     txn: &mut Transaction<'_>,
     user: &PublicKey,
@@ -514,11 +539,12 @@ pub(crate) fn erase_page(
             .flat_map(|position| [record_key(&position), lease_key(&position)])
             .map(RowRange::single),
     )?;
-    // Removing the current key schedule also deletes one row for each subkey.
+    // Count the transaction's operations, starting with one for each possible subkey. If the batch
+    // includes the user's current list of subkeys, their rows are deleted too.
     let mut parts = MAX_SUBKEYS;
     for (key, _) in &entries {
-        // After its prefix byte, the key holds the address without the author (16 bytes), then the
-        // position.
+        // The row key consists of 1 prefix byte, the first 16 bytes of the record's address (nonce
+        // and kind), and the record's sort key.
         if let (Some(address_start), Some(position)) =
             (key.get(1..17), RecordPosition::from_key(key))
             && position >= newest
@@ -541,8 +567,9 @@ pub(crate) fn erase_page(
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
 }
 
-/// Returns the name of a record's tombstone. Replaceable records use their address, so that older
-/// versions are also rejected.
+/// Returns the key suffix of the row that marks a record as deleted by its author. This is normally
+/// the record's id. If newer versions replace the record, it is the address, so that older versions
+/// are rejected too.
 fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
     let kind =
         address.as_address().expect("a record's address is always an address reference").kind;
@@ -568,7 +595,8 @@ pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError>
     Ok(txn.get::<CountersRow>("")?.is_some())
 }
 
-/// Writes a tombstone that rejects all of the user's records that are no newer than `newest`.
+/// Stores a deletion marker, so that the server rejects all of the user's records up to and
+/// including `newest` if they are submitted again.
 pub(crate) fn withdraw_all(
     txn: &mut Transaction<'_>,
     newest: RecordPosition,
@@ -590,14 +618,16 @@ fn write_tombstone(
     Ok(())
 }
 
-/// Removes a record, its index keys and its entries in tag entities.
+/// Removes a record, its keys in the shard's index, and its entries in the per-tag lists of
+/// records.
 pub(crate) fn remove(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
     address: &Reference,
 ) -> Result<(), TxnError> {
     let Some(row) = txn.get::<RecordRow>(record_key(position))? else {
-        // The record may be ephemeral and still available to subscribers.
+        // No permanent record has this id. It may be a short-lived (ephemeral) record that is still
+        // kept for subscribers, so delete that instead.
         return expire_ephemeral(txn, &EphemeralExpiry(position.id().0));
     };
     let kind =
@@ -615,8 +645,8 @@ pub(crate) fn remove(
         lease.tag_entities.iter().for_each(|tag| txn.send_to_entity(tag, &removal));
         return Ok(());
     }
-    // The tags of a record stored as a blob are not available here, so its tag entities keep
-    // dangling entries.
+    // Remove the record from the list of each of its tags. The tags of a large record are in the
+    // blob store and cannot be read here, so its entries stay in those lists.
     if let RecordContent::Inline(bytes) = row.content
         && let Ok(record) = Record::parse(bytes)
     {
@@ -625,7 +655,7 @@ pub(crate) fn remove(
     Ok(())
 }
 
-/// Returns the positions of up to `limit` records at an address, newest first.
+/// Returns the sort keys of up to `limit` records that have this Mosaic address, newest first.
 pub(crate) fn positions_at_address(
     txn: &mut Transaction<'_>,
     address: &Reference,
@@ -840,7 +870,7 @@ mod tests {
         assert_eq!(user.arrivals_since(19), ((26..30).collect(), 23));
     }
 
-    /// Returns the maximum number of tags, each a link to another blob.
+    /// Returns `MAX_TAGS` encoded tags, each of which links to a different blob.
     fn blob_links() -> Vec<u8> {
         let link = |seq: usize| {
             let url = format!("blob:{}", blake3::hash(&seq.to_be_bytes()));
@@ -849,7 +879,8 @@ mod tests {
         (0..MAX_TAGS).flat_map(link).collect()
     }
 
-    // `TestEntity::transact` panics if a change exceeds the bounds of the cluster.
+    // This test needs no size assertion, because `TestEntity::transact` panics if a transaction
+    // exceeds the cluster's limits.
     #[test]
     fn replacement_batches_with_max_tags_fit_in_one_change() {
         let (mut user, subkey, links) = (TestUser::new(), SecretKey::new(&[2; 32]), blob_links());
@@ -898,7 +929,8 @@ mod tests {
             self.entity.transact(|txn| store(txn, record, options, None)).unwrap().1
         }
 
-        /// Advances the clock, then fires the timer that an earlier change has set.
+        /// Advances the test clock by `after_ms`, then fires the timer that the transaction
+        /// `earlier` has set.
         fn fire_timer(&mut self, earlier: &ChangeSet, after_ms: u64) -> ChangeSet {
             self.entity.now_ms += after_ms;
             let (_, body) = earlier.timers[0].schedule.clone().unwrap();
@@ -907,7 +939,8 @@ mod tests {
         }
     }
 
-    /// Returns the bytes that a change adds to the ledger.
+    /// Returns the number of bytes that a transaction adds to the total size of anonymously
+    /// submitted data.
     fn ledger_delta(change: &ChangeSet) -> i64 {
         let deltas = change.outbox.iter().filter_map(|message| match message {
             OutboxMessage::Entity(to, body) if *to == ledger_entity() => {

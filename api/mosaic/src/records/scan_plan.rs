@@ -1,7 +1,8 @@
-//! Reads candidate records for a filter from an author, a tag or a shard's index.
+//! Reads the records that may match a query's filter. They come from one author's records, one
+//! tag's list of records, or one shard's index.
 //!
-//! Records are read either newest first or in arrival order. The caller must still match each
-//! candidate against the filter.
+//! Records are read either newest first or in the order in which they were stored. The caller must
+//! still match each record against the full filter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,21 +21,24 @@ use super::rows::{
     ephemeral_key, kind_prefix, record_key, signer_prefix,
 };
 
-/// Maximum number of exact timestamps that one page read covers.
+/// If a filter lists exact timestamps, reading one page of records looks up at most this many of
+/// them.
 const MAX_TIMESTAMPS_PER_PAGE: usize = 32;
-/// Number of row ranges that are charged as one read.
+/// Number of scanned key ranges that count as one read toward a client's rate limit.
 const RANGES_PER_READ: usize = 8;
-/// Number of arrivals, with their records, that are read at once.
+/// Number of newly stored records that a subscription reads at once from an author or a tag.
 const ARRIVAL_PAGE_SIZE: usize = 16;
-/// Number of index change feed entries that are read at once. Most entries do not match the filter.
+/// Number of entries that a subscription reads at once from a shard's feed of new records. The
+/// number is large because most entries do not match the subscription's filter.
 pub(crate) const FEED_PAGE_SIZE: usize = 256;
 
-/// An ordered list of record rows with their positions.
+/// An ordered list of stored records, each as its sort key and its row.
 pub(crate) type RecordRows = Vec<(RecordPosition, RecordRow)>;
 
-/// The key ranges to scan for a filter.
+/// The ranges of row keys that must be scanned to find the records that may match a query's filter.
 pub(crate) struct ScanPlan {
-    /// Inclusive ranges of record positions, in ascending order.
+    /// Inclusive ranges of record sort keys that cover the filter's time conditions, with the
+    /// newest range first.
     spans: Vec<(RecordPosition, RecordPosition)>,
     has_exact_timestamps: bool,
     kinds: Option<BTreeSet<Kind>>,
@@ -64,25 +68,27 @@ impl ScanPlan {
         Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers }
     }
 
-    /// Returns `true` if the filter can be served without scanning a whole index.
+    /// Returns `true` if the filter lists exact timestamps, kinds or signers, so that its records
+    /// can be found without scanning a shard's whole index.
     pub(crate) fn is_selective(&self) -> bool {
         self.has_exact_timestamps || self.kinds.is_some() || self.signers.is_some()
     }
 
-    /// Returns the signers that the filter allows, or `None` if it allows any signer.
+    /// Returns the signing keys of which a record must have one to match the filter, or `None` if
+    /// any signing key matches.
     pub(crate) fn signers(&self) -> Option<&BTreeSet<PublicKey>> {
         self.signers.as_ref()
     }
 
-    /// Returns the number of reads to charge for one page.
+    /// Returns how many reads one page of this scan counts toward the client's rate limit.
     pub(crate) fn read_cost(&self) -> usize {
         let prefix_count =
             self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
         1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
     }
 
-    /// Reads up to `limit` records after the position `after`. Also returns the cursor for the next
-    /// page, or `None` at the end.
+    /// Reads up to `limit` records that sort after `after`. Also returns the value of `after` for
+    /// the next page, or `None` if this was the last page.
     pub(crate) fn read_page(
         &self,
         txn: &mut Transaction<'_>,
@@ -93,8 +99,8 @@ impl ScanPlan {
         let (spans, deferred) = remaining.split_at(remaining.len().min(MAX_TIMESTAMPS_PER_PAGE));
         let is_index = txn.entity().kind == INDEX_KIND;
         let prefixes = self.key_prefixes(is_index);
-        // Record rows are large and a timestamp rarely has more than one, so read only a few per
-        // timestamp.
+        // If the filter lists exact timestamps, read at most 4 rows for each. Rows are large, and
+        // records rarely share a timestamp.
         let limit = if self.has_exact_timestamps { limit.min(4) } else { limit };
         let ranges = |prefix: &[u8]| -> Vec<_> {
             spans.iter().map(|span| Self::key_range(prefix, span, after, limit)).collect()
@@ -124,10 +130,11 @@ impl ScanPlan {
         Ok((records, last.or(deferred.first().and(spans.last()).map(|(_, last)| *last))))
     }
 
-    /// Returns the records that arrived with sequence number `from_seq` or later, and the next
-    /// sequence number.
+    /// Returns one page of the records that were stored with sequence number `from_seq` or later,
+    /// and the sequence number at which to continue.
     ///
-    /// Returns `None` if the change feed no longer reaches back to `from_seq`.
+    /// Returns `None` if the shard's feed of new records has already discarded the entry
+    /// `from_seq`.
     pub(crate) fn read_arrivals(
         &self,
         txn: &mut Transaction<'_>,
@@ -162,8 +169,8 @@ impl ScanPlan {
         )))
     }
 
-    /// Returns the prefixes of the kind or signer lists that cover the filter, or `None` to scan
-    /// the list of all records.
+    /// Returns the key prefixes to scan for the filter: one for each signer or each kind that it
+    /// names. Returns `None` if the list of all records must be scanned instead.
     fn key_prefixes(&self, is_index: bool) -> Option<Vec<Vec<u8>>> {
         match (&self.signers, &self.kinds) {
             _ if self.has_exact_timestamps => None,
@@ -192,7 +199,8 @@ impl ScanPlan {
             && self.spans.iter().any(|(first, last)| (first..=last).contains(&&position))
     }
 
-    /// Returns the record position in a change feed entry, if the entry may match the filter.
+    /// Parses one entry of a shard's feed of new records. Returns the record's sort key if its
+    /// kind, signer and time match the filter.
     fn match_feed_entry(&self, payload: &[u8]) -> Option<RecordPosition> {
         let (kind, rest) = payload.split_first_chunk()?;
         let (signer, position) = rest.split_last_chunk()?;
@@ -205,7 +213,8 @@ impl ScanPlan {
     }
 }
 
-/// Returns the sequence number that the entity's next arrival will have.
+/// Returns the sequence number that the next record will get when it is added to this author, tag
+/// or shard index.
 pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     match txn.entity().kind {
         INDEX_KIND => index::next_seq(txn),
@@ -213,8 +222,8 @@ pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     }
 }
 
-/// Merges entries from several lists and returns the first `limit`. Also returns the last position
-/// if more entries may follow.
+/// Merges records from several key ranges by sort key, and returns the first `limit`. If more
+/// records may follow, also returns the last sort key as the cursor for the next page.
 fn merge_first<T>(
     entries: Vec<(Bytes, T)>,
     limit: usize,

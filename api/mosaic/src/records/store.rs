@@ -26,16 +26,18 @@ use super::{
 };
 use crate::{config::MosaicConfig, error::MosaicError, timeout::ClusterTimeout};
 
-/// Maximum size of a record that is stored in a row. Larger records are stored as blobs.
+/// Maximum size of a record that is stored directly in a row. Larger records go to the blob store.
 ///
-/// This keeps pages of rows small, and blobs are rejected long before the disk is full.
+/// The limit keeps each page of rows small. It also protects the disk, because the cluster rejects
+/// new blobs long before the disk is full.
 pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;
-/// Maximum number of attempts to commit a blob while the shard's replicas are changing.
+/// Maximum number of attempts to finish a blob upload. An attempt is repeated if the shard's set of
+/// replicas changed during the upload.
 const MAX_FINISH_ATTEMPTS: usize = 3;
-/// Maximum number of records returned for one address.
+/// Maximum number of versions of a record that are returned for one Mosaic address.
 const MAX_VERSIONS: usize = 100;
 
-/// A parsed record with the metadata stored in its author's entity.
+/// A record loaded from storage, with the time at which it was received and who may read it.
 pub(crate) struct StoredRecord {
     pub(crate) record: Record,
     /// The time at which the record was received, in milliseconds since the Unix epoch.
@@ -43,11 +45,12 @@ pub(crate) struct StoredRecord {
     pub(crate) audience: Audience,
 }
 
-/// Index keys, each with the entity that it refers to.
+/// Results of scanning the shards' indexes: each matching index key, with the id of the entity that
+/// it belongs to.
 pub(crate) type IndexEntries = Vec<(Bytes, EntityId)>;
 
-/// Builds the options for storing a record. For a key schedule, this verifies the subkeys'
-/// attestations.
+/// Builds the options for storing a record. If the record is a user's list of subkeys, this also
+/// verifies each subkey's signed statement that it belongs to the user.
 pub(crate) async fn store_options(
     record: &Record,
     audience: Audience,
@@ -82,8 +85,8 @@ impl RecordStore {
 
     /// Stores verified records of one author in as few transactions as possible.
     ///
-    /// Pass at most [`Self::max_batch_size`] records. Pass a key schedule or a record above
-    /// the inline size limit alone.
+    /// Pass at most [`Self::max_batch_size`] records. A key schedule, or a record larger than
+    /// `MAX_INLINE_BYTES`, must be the only record in the call.
     ///
     /// On success, the records are on disk on a majority of replicas and readable from every node.
     /// Rejected and duplicate records do not add Raft log entries.
@@ -106,8 +109,9 @@ impl RecordStore {
             _ => vec![Box::pin(self.store_as_blob(&entity, first, options)).await?],
         };
         for ((record, StoreOptions { audience, .. }), results) in records.iter().zip(&results) {
-            // The record was first stored as an outside reply, but its author has since become a
-            // user of this server.
+            // The record is already stored with restricted access, because its author was not a
+            // user of this server then. The restriction no longer applies, so make the record
+            // public.
             if *results == StoreResult::DuplicateRestricted && *audience == Audience::ByKind {
                 Box::pin(self.set_audience(record, *audience)).await?;
             }
@@ -115,13 +119,14 @@ impl RecordStore {
         Ok(results)
     }
 
-    /// Returns the maximum number of records per transaction. Batching requires support for
-    /// multiple change feed entries per transaction.
+    /// Returns the maximum number of records per transaction. This is 1 until all nodes support
+    /// announcing several new records in one transaction.
     pub(crate) fn max_batch_size(&self) -> usize {
         if self.entities.has_feature(Feature::MultipleFeedEntries) { MAX_BATCH_RECORDS } else { 1 }
     }
 
-    /// Changes the audience of a restricted record.
+    /// Changes who may read a record that is currently visible only to its author and the users
+    /// that it notifies.
     pub(crate) async fn set_audience(
         &self,
         record: &Record,
@@ -153,7 +158,8 @@ impl RecordStore {
         };
         let results = self.entities.ensure(entity, self.timeout.deadline(), store).await?;
         let first_attempt_result = |(results, was_new)| match results {
-            // An earlier attempt stored the record, but its response was lost.
+            // The transaction was retried after a lost response, and the retry found the record
+            // that the first attempt stored. Report the record as new.
             StoreResult::Duplicate | StoreResult::DuplicateRestricted if was_new => {
                 StoreResult::New
             }
@@ -162,8 +168,8 @@ impl RecordStore {
         Ok(results.into_iter().zip(were_new).map(first_attempt_result).collect())
     }
 
-    /// Scans key ranges in every shard's index for an entity kind. The results are yielded as the
-    /// shards respond.
+    /// Scans key ranges in the index that each shard keeps for entities of `kind`. Returns a stream
+    /// that yields each shard's results as soon as that shard responds.
     fn query_indexes(
         &self,
         kind: EntityKind,
@@ -222,8 +228,8 @@ impl RecordStore {
         Ok(result)
     }
 
-    /// Finishes a blob upload and runs `change` in a transaction, which may attach the blob to the
-    /// entity.
+    /// Finishes a blob upload, then runs `change` in a transaction on `entity`. `change` receives
+    /// the uploaded blob and may store a reference to it.
     pub(crate) async fn commit_upload<T: Serialize + DeserializeOwned>(
         &self,
         entity: &EntityId,
@@ -243,7 +249,8 @@ impl RecordStore {
                 .transact(entity, idempotency_key, self.timeout.deadline(), change)
                 .await
             {
-                // The shard's voters changed during the upload, so finish the upload again.
+                // The shard's voting replicas changed during the upload. Repeat the last step of
+                // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
                 result => return Ok(result?),
             }
@@ -251,7 +258,8 @@ impl RecordStore {
         Err(EntityError::NotUploaded.into())
     }
 
-    /// Returns the author entity and position of each record that an id or address refers to.
+    /// Finds the records that a record id or address refers to. For each, returns the id of the
+    /// entity that stores its author's records, and the record's sort key.
     pub(crate) async fn resolve_reference(
         &self,
         reference: &Reference,
@@ -267,8 +275,8 @@ impl RecordStore {
         let position = RecordPosition::from_id(reference);
         let ranges = [RowRange::single(record_key(&position))];
         let (mut responses, mut fallback) = (self.query_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
-        // An unavailable shard must not delay or fail the lookup of a record that another shard
-        // has.
+        // Return as soon as any shard has the record, so that an unavailable shard cannot delay or
+        // fail the lookup. Report an error only if no shard has the record.
         while let Some(response) = responses.next().await {
             match response.map(|mut found| found.pop()) {
                 Ok(Some((_, entity))) => return Ok(vec![(entity, position)]),
@@ -291,7 +299,8 @@ impl RecordStore {
         let mut removed_any = false;
         loop {
             let found = match only_entity {
-                // Bypass the index, because ephemeral records are not indexed.
+                // The record's author is known, so skip the lookup in the shards' indexes. That
+                // lookup would miss short-lived (ephemeral) records, which are not indexed.
                 Some(only_entity) if is_id => {
                     vec![(only_entity.clone(), RecordPosition::from_id(reference))]
                 }
@@ -311,14 +320,15 @@ impl RecordStore {
                     .await?;
                 (removed_any, has_more) = (true, !is_id);
             }
-            // An address may have more records than one lookup returns.
+            // After removing records by address, look the address up again. It may have more
+            // versions than one lookup returns.
             if !has_more {
                 return Ok(removed_any);
             }
         }
     }
 
-    /// Erases all of a user's records that are no newer than `newest`.
+    /// Deletes all of a user's records, except those that are newer than `newest`.
     pub(crate) async fn erase_user_records(
         &self,
         user: &PublicKey,
@@ -358,8 +368,8 @@ impl RecordStore {
         }
     }
 
-    /// Loads and parses the record that a row holds or refers to. Returns `None` if the record no
-    /// longer exists.
+    /// Loads and parses the record for a row. The record's bytes may be in the row, in the blob
+    /// store or in the author's entity. Returns `None` if the record no longer exists.
     pub(crate) async fn load_content(
         &self,
         entity: &EntityId,
@@ -377,8 +387,9 @@ impl RecordStore {
                     .read(entity, &blob, 0..blob.bytes, self.timeout.deadline())
                     .await
                 {
-                    // Mosaic has no error for a single record, and a lost record must not fail
-                    // every query that matches it.
+                    // Treat a record whose data is lost as missing. Mosaic cannot report an error
+                    // for a single record, and one lost record must not fail every query that
+                    // matches it.
                     Err(BlobError::Gone | BlobError::Lost) => return Ok(None),
                     read => read?,
                 }

@@ -10,7 +10,8 @@ use crate::{
     records::store::RecordStore, writer::StreamWriter,
 };
 
-/// Maximum number of attempts to read an address whose record is being replaced concurrently.
+/// Maximum number of attempts to fetch a record by its address. An attempt is repeated if a newer
+/// version replaced the record during the read.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Fetches records by id or address.
@@ -62,7 +63,8 @@ impl GetHandler {
         Ok(outcome)
     }
 
-    /// Sends the readable records for one reference. Returns `true` if any record was sent.
+    /// Sends the client the records that one id or address refers to, if the client may read them.
+    /// Returns `true` if any record was sent.
     async fn send_referenced(
         &self,
         client: &Client,
@@ -88,7 +90,8 @@ impl GetHandler {
                     sent_any = true;
                 }
             }
-            // Retry only if the record at an address was replaced between the lookup and the read.
+            // Retry only if an address had records but none could be loaded. That means that a
+            // newer version replaced them between the lookup and the read.
             if exists || found.is_empty() || reference.as_address().is_none() {
                 return Ok(sent_any);
             }

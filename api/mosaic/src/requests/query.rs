@@ -1,4 +1,5 @@
-//! Handles `Query` requests by merging records from authors, tags or shard indexes, newest first.
+//! Handles Mosaic `Query` requests. Reads records from each author, tag or shard index that the
+//! filter selects, and merges them, newest first.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -34,20 +35,24 @@ use crate::{
     writer::StreamWriter,
 };
 
-/// Number of records that a query reads ahead, across all of its sources.
+/// Number of records that a query buffers in advance, in total for all authors, tags and shard
+/// indexes that it reads.
 const READ_AHEAD_RECORDS: usize = 64;
-/// Maximum number of authors or tags in one filter. The wire format has no room for more keys.
+/// Maximum number of authors or tags that one query may read from. A filter's list of authors
+/// cannot encode more keys than this.
 const MAX_SOURCES: usize = 64;
-/// Maximum number of consecutive non-matching records that a query scans before it fails.
+/// A query fails as too broad after it has scanned this many records in a row without finding a
+/// match.
 const MAX_CONSECUTIVE_MISSES: usize = 10_000;
-/// Number of filter bytes that cost one work unit to prepare. This many bytes hold up to four tags
-/// to sort.
+/// Preparing a query's filter costs one unit of the client's read rate limit per this many bytes.
+/// 16 bytes hold up to four tags, which must be sorted.
 const FILTER_BYTES_PER_WORK: usize = 16;
-/// Tag lookups per work unit. Records with fewer tags are covered by the cost of reading them.
+/// Matching a record against a filter costs one unit of the client's read rate limit per this many
+/// tag lookups. Fewer lookups are included in the cost of reading the record.
 const LOOKUPS_PER_WORK: usize = 16;
 
-/// Returns the entities of the filter's authors, or else of its tags. Returns `None` if the filter
-/// names neither.
+/// Returns the ids of the entities that store the records of the filter's authors. If the filter
+/// names no authors, uses its tags instead. Returns `None` if it names neither.
 fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     let elements = filter.elements();
     let authors = elements.iter().find_map(|element| match element {
@@ -65,20 +70,22 @@ fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     authors.or_else(tag_sources)
 }
 
-/// A prepared filter and the entities to read for it.
+/// Describes how to run a query: the prepared filter, and the authors, tags or shard indexes to
+/// read records from.
 pub(crate) struct QueryPlan<'a> {
     pub(crate) matcher: FilterMatcher<'a>,
     pub(crate) scan: ScanPlan,
     pub(crate) sources: BTreeSet<EntityId>,
-    /// Whether the sources are authors or tags that the filter names.
+    /// `true` if the query reads the authors or tags that its filter names. `false` if it searches
+    /// the indexes of all shards.
     has_explicit_sources: bool,
 }
 
 impl<'a> QueryPlan<'a> {
-    /// Builds the query plan for a filter.
+    /// Decides where to read the records for a filter.
     ///
-    /// Fails with [`MosaicError::FilterTooBroad`] if the filter is not selective or names too many
-    /// sources.
+    /// Fails with [`MosaicError::FilterTooBroad`] if the filter would require scanning all records,
+    /// or if it names more than `MAX_SOURCES` authors or tags.
     pub(crate) async fn build(
         handler: &QueryHandler,
         reader: &ReaderContext<'_>,
@@ -94,8 +101,9 @@ impl<'a> QueryPlan<'a> {
             }
             None if scan.is_selective() => {
                 let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
-                // Shard indexes are searched only for public records. The reader's non-public
-                // records are in the reader's own entity or inbox.
+                // The shards' indexes are used only to find public records. To find the reader's
+                // other records, also read the records that the reader wrote and those that notify
+                // the reader.
                 let user = handler.access.resolve_user(reader).await?;
                 sources
                     .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
@@ -109,16 +117,19 @@ impl<'a> QueryPlan<'a> {
         }
     }
 
-    /// Returns `true` if `entity` is the one source that should yield this record. This prevents
-    /// duplicates when several sources list a record.
+    /// Returns `true` if a query should return this record when it finds the record in `entity`.
+    ///
+    /// A query may find the same record under several authors, tags or shard indexes. This is
+    /// `true` for only one of them, which prevents duplicates.
     fn is_canonical_source(
         &self,
         entity: &EntityId,
         StoredRecord { record, audience, .. }: &StoredRecord,
     ) -> bool {
         if self.has_explicit_sources {
-            // The record's first matching tag is used, because release 0.2 indexed only the first
-            // eight tags of the records that it stored.
+            // If several of the record's tags match, return the record only for the first one. A
+            // later tag may not be indexed, because release 0.2 indexed only the first eight tags
+            // of a record.
             return entity.kind != TAG
                 || tag_entities_in_order(record)
                     .find(|tag_entity| self.sources.contains(tag_entity))
@@ -135,18 +146,20 @@ impl<'a> QueryPlan<'a> {
     }
 }
 
-/// The read position and buffered records of one query source.
+/// A query's read position and buffered records for one author, tag or shard index.
 struct SourceCursor {
     entity: EntityId,
-    /// The position after which the next page starts.
+    /// Sort key of the last record read. The next page of records starts after it.
     after: Option<RecordPosition>,
     buffered: VecDeque<(RecordPosition, RecordRow)>,
     is_exhausted: bool,
-    /// Records with this arrival sequence number or a higher one are skipped.
+    /// Records that were stored with this sequence number or a higher one are skipped. A
+    /// subscription sends those later, as new records.
     end_seq: u64,
 }
 
-/// A cursor that merges the matching records of all query sources, newest first.
+/// Iterates over the records that match a query, newest first. It merges the records from all
+/// authors, tags and shard indexes that the query reads.
 pub(crate) struct MergeCursor<'a> {
     handler: &'a QueryHandler,
     plan: &'a QueryPlan<'a>,
@@ -156,8 +169,9 @@ pub(crate) struct MergeCursor<'a> {
 }
 
 impl<'a> MergeCursor<'a> {
-    /// Creates a cursor over the plan's sources. Each source yields only records whose sequence
-    /// number is below its `end_seq`.
+    /// Creates a cursor over the authors, tags and shard indexes in `plan`. For each of them,
+    /// `end_seq` returns a sequence number. Records stored with that number or a higher one are
+    /// skipped.
     pub(crate) fn new(
         handler: &'a QueryHandler,
         plan: &'a QueryPlan<'a>,
@@ -180,7 +194,7 @@ impl<'a> MergeCursor<'a> {
         reader: &ReaderContext<'_>,
     ) -> Result<Option<Record>, MosaicError> {
         for _ in 0..MAX_CONSECUTIVE_MISSES {
-            // A complex filter makes matching slow, so yield between records.
+            // Let other tasks run between records, because matching a complex filter is slow.
             tokio::task::yield_now().await;
             let Some((entity, position, row)) = self.pop_newest(reader).await? else {
                 return Ok(None);
@@ -227,7 +241,8 @@ impl SourceCursor {
         !self.is_exhausted && self.buffered.is_empty()
     }
 
-    /// Reads pages until a record is buffered or the source is exhausted.
+    /// Reads pages from this author, tag or shard index until at least one record is buffered or no
+    /// records remain.
     async fn fill(
         &mut self,
         handler: &QueryHandler,
@@ -281,8 +296,11 @@ impl QueryHandler {
         }
     }
 
-    /// Loads a record and returns it if it matches the filter, `entity` is its canonical source,
-    /// and the reader may read it.
+    /// Loads a record that a query found in `entity`. Returns the record if all of these hold:
+    ///
+    /// - It matches the filter.
+    /// - The query does not return it from another entity instead.
+    /// - The reader may read it.
     pub(crate) async fn load_if_matches(
         &self,
         reader: &ReaderContext<'_>,

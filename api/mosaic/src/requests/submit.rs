@@ -29,10 +29,10 @@ use crate::{
 /// record would always sort first.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
 
-/// Returns `true` if a submission can be batched with others.
+/// Returns `true` if a submitted record can be processed in a batch with other records.
 ///
-/// Key schedules, withdrawals, DHT bootstrap records and large records are processed alone. They
-/// affect other records or need their own transaction.
+/// Four types are processed alone: lists of subkeys, deletion requests, requests to publish in the
+/// DHT, and large records. They affect other records or need their own transaction.
 pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
     const UNBATCHED_KINDS: [Kind; 3] = [Kind::KEY_SCHEDULE, Kind::WITHDRAWAL, Kind::BOOTSTRAP];
     bytes.len() <= MAX_INLINE_BYTES
@@ -80,7 +80,8 @@ impl SubmissionHandler {
     ) -> Vec<MosaicMessage> {
         let admitted = submissions.iter().map(|bytes| self.admit(client, bytes.clone()));
         let mut outcomes = vec![ResultCode::TEMPORARY_ERROR; submissions.len()];
-        // Group the records by author, keeping each record's index in `submissions`.
+        // Group the records by author, because each author's records are stored together. Remember
+        // each record's index in `submissions`, so that the responses keep their order.
         let mut by_author = BTreeMap::<_, (Vec<usize>, Vec<_>)>::new();
         for (index, admitted) in join_all(admitted).await.into_iter().enumerate() {
             match admitted {
@@ -114,8 +115,8 @@ impl SubmissionHandler {
         self.records.max_batch_size()
     }
 
-    /// Validates a submission and returns the record with its storage options. Returns the final
-    /// result code as `Err` if there is nothing to store.
+    /// Validates a submitted record, and returns it with the options for storing it. If the record
+    /// is rejected or needs no storage, returns the result code for the client as `Err`.
     async fn admit(
         &self,
         client: &Client,
@@ -199,8 +200,8 @@ fn to_outcome(result: StoreResult) -> ResultCode {
     }
 }
 
-/// Counts a submission's outcome in the metrics and returns the response, which carries a prefix of
-/// the record id.
+/// Counts the result of a record submission in the metrics, and builds the response. The response
+/// identifies the record by the first 32 bytes of its id.
 fn submission_response(outcome: ResultCode, bytes: &[u8]) -> MosaicMessage {
     let label = match outcome {
         ResultCode::ACCEPTED => "accepted",

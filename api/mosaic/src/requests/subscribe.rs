@@ -30,17 +30,19 @@ use crate::{
 
 /// Delay before a subscription retries a failed read.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// Timeout for setting up a subscription's entity watches.
+/// Timeout for starting the change notifications for all authors, tags or shards that a new
+/// subscription follows.
 const WATCH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay per source between reads of a shard index. Indexes may change constantly, so the delay
-/// limits a subscription's total read rate.
+/// Before a subscription reads a shard's index again, it waits for this time multiplied by the
+/// number of shards, authors and tags that it follows. Indexes may change constantly, so the delay
+/// limits the subscription's total read rate.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A subscription's watch on one author, tag or shard index.
+/// A subscription's change notifications and read position for one author, tag or shard index.
 struct WatchCursor {
     entity: EntityId,
     watch: EntityWatch,
-    /// The sequence number of the next arrival to read.
+    /// Sequence number of the next newly stored record that the subscription will read.
     next_seq: u64,
 }
 
@@ -58,7 +60,7 @@ impl WatchCursor {
     }
 }
 
-/// The client and stream that a subscription sends records to.
+/// The client that made a subscription, and the stream on which it receives the records.
 #[derive(Clone, Copy)]
 pub(crate) struct Subscriber<'a> {
     pub(crate) client: &'a Client,
@@ -93,10 +95,11 @@ impl SubscriptionHandler {
         }
     }
 
-    /// Sends matching records until the subscription ends.
+    /// Sends the client the stored and new records that match the filter, until the subscription
+    /// ends.
     ///
-    /// Returns `None` if the subscription was cancelled, or the result code with which the server
-    /// closes it.
+    /// Returns the result code for the client if the server ends the subscription. Returns `None`
+    /// if it was cancelled.
     pub(crate) async fn handle_subscribe(
         &self,
         subscriber: &Subscriber<'_>,
@@ -117,7 +120,8 @@ impl SubscriptionHandler {
             return Ok(Some(ResultCode::TEMPORARY_ERROR));
         };
         let watches = watches?;
-        // The backfill stops at these sequence numbers. `stream_updates` sends all later records.
+        // First send the records that are already stored, which are those below these sequence
+        // numbers. `stream_updates` sends all later records.
         let end_seqs: BTreeMap<_, _> =
             watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
         let mut backfill =
@@ -136,7 +140,8 @@ impl SubscriptionHandler {
         }
         drop((backfill, end_seqs, reader));
         writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
-        // If one source fails, the child token stops the other sources after their current writes.
+        // Follow each author, tag or shard concurrently. If one fails, the child token stops the
+        // others once they have finished their current writes.
         let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
         let results = join_all(
             watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
@@ -148,15 +153,17 @@ impl SubscriptionHandler {
 
     async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
         let mut watch = self.entities.watch(&entity)?;
-        // The first notification confirms that the watch is active, so no later change is missed.
+        // Wait for the first notification, which confirms that notifications are active. No change
+        // after the following read can then be missed.
         watch.changed().await;
         let next_seq =
             self.entities.read(&entity, self.timeout.deadline(), scan_plan::next_seq).await?;
         Ok(WatchCursor { entity, watch, next_seq })
     }
 
-    /// Sends each new matching record from one source. Sequence numbers continue across leader
-    /// changes, so no record is missed.
+    /// Sends the subscriber each new matching record from one author, tag or shard index. Records
+    /// are tracked by sequence numbers that survive a change of Raft leader, so no record is
+    /// missed.
     async fn stream_updates(
         &self,
         subscriber: &Subscriber<'_>,
@@ -170,12 +177,12 @@ impl SubscriptionHandler {
                 Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
                     return Err(error);
                 }
-                // Retry all other errors, including a temporary lack of memory, so that no record
-                // is skipped.
+                // After any other error, including a temporary lack of memory, wait and read again
+                // from the same position. The subscriber then misses no record.
                 Err(_) => sleep(RETRY_BACKOFF).await,
                 Ok(true) => {}
                 Ok(false) => tokio::select! {
-                    biased; // Check for cancellation before waiting for more records.
+                    biased; // Check for cancellation of the subscription first.
                     () = subscriber.cancel.cancelled() => {}
                     () = cursor.changed(plan.sources.len()) => {}
                 },
@@ -198,12 +205,12 @@ impl SubscriptionHandler {
         let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
         let reader = client.reader();
         let is_index = cursor.entity.kind == INDEX_KIND;
-        // Checking for new records is a small read. A subscriber over its limit falls behind and
-        // catches up later, so it misses nothing.
+        // Count the check for new records as a small read toward the client's rate limit. If the
+        // limit is exceeded, the caller retries later, so records are delayed but not lost.
         self.read_limiter
             .charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
-        // A subscriber that falls behind the change feed receives an error instead of silently
-        // missing records.
+        // If the subscriber is so far behind that the shard has discarded its next entries, end the
+        // subscription with an error. Otherwise, it would silently miss records.
         let arrivals =
             self.entities.read(&cursor.entity, self.timeout.deadline(), arrivals).await?;
         let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;

@@ -1,20 +1,23 @@
-//! Limits the number of entities that subscriptions watch.
+//! Limits how many authors and tags Mosaic subscriptions may follow on one node.
 //!
-//! Each subscribed author or tag needs one watch, and all frontends of a node share a limited
-//! number of watches.
+//! Each followed author or tag needs one watch, which is a registration for change notifications.
+//! All frontends of a node share a limited number of watches.
 
 use std::{collections::HashMap, sync::Arc};
 
 use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 
-/// Maximum number of watches per client address, enough for dozens of users who each follow about
-/// 100 authors.
+/// Maximum number of authors, tags and shards that the subscriptions from one IP address may follow
+/// in total. This is enough for about 20 users who each follow 100 authors.
 const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
-/// Maximum number of watches for all Mosaic clients, which is less than half of a node's capacity.
+/// Maximum number of authors, tags and shards that all Mosaic subscriptions on a node may follow in
+/// total. Each needs one registration for change notifications, and this is less than half of what
+/// a node supports.
 const MAX_WATCHES: usize = 40_000;
 
-/// The total and per-address counts of entity watches on this node.
+/// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
+/// client IP address.
 #[derive(Default)]
 pub(crate) struct WatchQuota(Mutex<WatchCounts>);
 
@@ -24,7 +27,8 @@ struct WatchCounts {
     by_client: HashMap<ClientAddr, usize>,
 }
 
-/// The watch quota held by one subscription, released on drop.
+/// One subscription's share of the node's limit on followed authors, tags and shards. Dropping the
+/// permit releases the share.
 pub(crate) struct WatchPermit {
     quota: Arc<WatchQuota>,
     client_addr: ClientAddr,
@@ -32,8 +36,8 @@ pub(crate) struct WatchPermit {
 }
 
 impl WatchQuota {
-    /// Reserves `count` watches for a client address. Returns `None` if that would exceed the
-    /// quota.
+    /// Reserves quota for a subscription from this IP address to follow `count` authors, tags or
+    /// shards. Returns `None` if that would exceed the quota.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client_addr: ClientAddr,
@@ -41,8 +45,8 @@ impl WatchQuota {
     ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
         let client_count = counts.by_client.get(&client_addr).copied().unwrap_or_default() + count;
-        // The per-address limit shrinks as the quota fills, so that one client cannot take all
-        // remaining watches.
+        // The limit per IP address shrinks as the node's total quota fills, so that one client
+        // cannot take all that remains.
         let free = MAX_WATCHES.saturating_sub(counts.total);
         if client_count
             > (client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize)
@@ -90,7 +94,8 @@ mod tests {
         assert!((10..19).contains(&others.len()), "{}", others.len());
         assert!(
             quota.try_acquire(client_addr(201), 64).is_some(),
-            "some quota should remain for another client"
+            "some of the watch quota should remain for a new client after others have taken all \
+             they can"
         );
         drop(permits);
         assert!(quota.try_acquire(client_addr(1), 100).is_some());

@@ -27,7 +27,8 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Maximum number of record ids, addresses and blobs in one withdrawal.
+/// Maximum number of record ids, record addresses and blob hashes that one deletion request
+/// (withdrawal) may list.
 const MAX_REFERENCES: usize = 100;
 
 /// Deletes the data that a user withdraws.
@@ -73,8 +74,8 @@ impl WithdrawalHandler {
         let Some((server, references)) = request.payload().split_first_chunk() else {
             return Ok(ResultCode::INVALID);
         };
-        // The withdrawal must name this server. Otherwise another server could replay a withdrawal
-        // that it received.
+        // The deletion request must be signed by the author's master key and must name this server.
+        // Without the name, another server that received the request could replay it here.
         if request.signer() != user || *server != self.identity.load_or_create().await?.0 {
             return Ok(ResultCode::UNAUTHORIZED);
         }
@@ -105,7 +106,8 @@ impl WithdrawalHandler {
         }
         for reference in references {
             self.read_limiter.charge_reads(&client.addr, 1)?;
-            // Users can withdraw only their own records and their own claims on blobs.
+            // Limit the deletion to the user's own data: records that the user wrote, and the
+            // user's ownership of blobs.
             let reference = Reference(*reference);
             let removed = match reference.as_blob_hash().filter(|hash| *hash != user.0) {
                 Some(hash) => self.blobs.withdraw_blob(&hash, &user).await?,

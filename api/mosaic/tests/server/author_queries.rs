@@ -25,7 +25,7 @@ async fn next_timestamps(stream: &mut MessageStream, count: usize) -> Vec<u64> {
 async fn query_merges_authors_newest_first() {
     let (node, users) = (TestNode::start().await, [user_key(1), user_key(2), user_key(3)]);
     let connection = node.connect(None).await;
-    // Publish more records than a query reads ahead.
+    // Publish more records than a query buffers at once, so that the query must read several pages.
     for time in 1..=90 {
         let author = &users[usize::try_from(time % 3).unwrap()];
         publish(&connection, &draft(author, time, b"x"), author).await;

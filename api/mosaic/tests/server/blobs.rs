@@ -74,7 +74,8 @@ async fn encryption_server_serves_blob_only_to_owner_and_recipients() {
     assert_eq!(upload_picture(&node, Some(3), b"knows the hash").await, ResultCode::INVALID);
     assert!(!can_download_picture(&node, Some(2)).await);
     let url = format!("blob:{}", blake3::hash(PICTURE));
-    // User 3 sends a link to their own key, which must not grant access to the blob.
+    // User 1 uploaded the blob and sends a link to user 2, which grants access. User 3 sends a link
+    // to user 3, which must not grant access, because user 3 did not upload the blob.
     for (from, to) in [(user_key(1), user_key(2)), (user_key(3), user_key(3))] {
         let image = [77, 0, 0x25, 0, 0, 0, 0, 0];
         let tags = &[&Tag::notify(&to.public_key())[..], &image, url.as_bytes()].concat();

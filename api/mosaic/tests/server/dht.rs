@@ -55,8 +55,9 @@ async fn other_cluster_resolves_user_servers_and_server_urls() {
     let request = request(&payload).sign(&author).unwrap();
     assert_eq!(submit(&connection, &request).await, ResultCode::ACCEPTED);
 
-    // Look up the entries from another cluster that shares only the DHT. Each attempt uses a new
-    // cluster, because negative results are cached.
+    // Look up both DHT entries from a second cluster that is connected to the first only through
+    // the DHT. Each attempt starts a new cluster, because a cluster caches lookups that found
+    // nothing.
     for _ in 0..30 {
         let dht_bootstrap_nodes = testnet.bootstrap.clone();
         let other_node =

@@ -1,4 +1,5 @@
-//! Tests for inbox policies, which control who can read replies from outside users.
+//! Tests for inbox policies, which control who can read replies from authors who are not users of
+//! the server.
 
 use heliograph_mosaic::{InboxPolicy, MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{

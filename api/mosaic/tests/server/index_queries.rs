@@ -1,4 +1,5 @@
-//! Tests for filters that name neither authors nor tags, and therefore use the shard indexes.
+//! Tests for queries whose filter names no author and no tag. Such queries search the record index
+//! of every shard.
 
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag, Timestamp,

@@ -90,8 +90,8 @@ impl TestNode {
         let alarms = cluster.alarms.clone();
         let port = || {
             let mut port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-            // Lift the CPU limit, because the in-memory cluster does its work inside the frontend's
-            // tasks.
+            // Disable the frontend's CPU limit. The in-memory test cluster runs inside the
+            // frontend's tasks, so its work would count toward that limit.
             port.limits.frontend_cpu_percent = 100;
             port
         };

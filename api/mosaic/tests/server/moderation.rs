@@ -22,7 +22,8 @@ async fn hidden_content_is_not_served_until_unhidden() {
         let elements = [FilterElement::Authors(vec![author.public_key()])];
         query(&connection, 0, &elements).await.0.len()
     };
-    // Nodes reload the blocklist asynchronously, so poll until the change applies.
+    // Nodes reload the list of hidden content asynchronously, so repeat the query until it returns
+    // the expected number of records.
     let wait_for_count = async |count| {
         while visible_count().await != count {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -77,7 +77,8 @@ async fn pipelined_records_reach_subscribers_and_following_query() {
         with_timeout(subscription.recv()).await.unwrap(),
         MosaicMessage::LocallyComplete(QUERY_ID)
     );
-    // Submit far more records than fit in one batch or in the read-ahead buffer.
+    // Submit 200 records without waiting for responses. That is far more than the server buffers or
+    // stores in one batch.
     let sign = |time: u64| {
         let author = &authors[usize::from(time.is_multiple_of(7))];
         draft(author, time, b"one of many").sign(author).unwrap()

@@ -8,7 +8,8 @@ use crate::{TestNode, draft, publish, query, user_key, with_timeout};
 /// Number of queries to send, which is below the burst limit of 5,000 reads per address.
 const QUERIES: usize = 1_000;
 
-/// Returns a filter of 64 KB that matches nothing. The burst allowance pays for about 80 of them.
+/// Returns a 64 KB filter that matches nothing. A client can send about 80 such queries at once
+/// before it is rate-limited.
 fn large_filter() -> Vec<FilterElement> {
     let tag = [&2_000_u16.to_le_bytes()[..], &[1; 1_998]].concat();
     let mut elements = vec![FilterElement::ExcludedTags(tag.into()); 32];
@@ -16,7 +17,8 @@ fn large_filter() -> Vec<FilterElement> {
     elements
 }
 
-/// Repeats a query that matches nothing, and returns whether the server rate-limited it.
+/// Sends a query that matches nothing up to `QUERIES` times. Returns `true` if the server rejected
+/// it because of the rate limit.
 async fn is_rate_limited(connection: &MosaicConnection, elements: &[FilterElement]) -> bool {
     for _ in 0..QUERIES {
         match query(connection, 0, elements).await {
@@ -68,7 +70,8 @@ async fn rate_limited_subscription_misses_no_records() {
             MosaicMessage::LocallyComplete([id, 1])
         );
     }
-    // The subscriptions read 64 MB for each record, and may deliver none of them.
+    // Publish 1 MB records that only their author may read. The subscriptions read 64 MB in total
+    // for each record without delivering it, and those reads must count toward the rate limit.
     let mut is_limited = false;
     for time in 0..25 {
         let record = RecordDraft { kind: Kind(0), ..draft(&author, time, &[7; 1_000_000]) };

@@ -1,4 +1,5 @@
-//! Tests for the anonymous data quota, the reserves on a full disk, and listing and pruning.
+//! Tests for Mosaic's storage limits: the quota for anonymously submitted data, which data is still
+//! accepted as the disk fills, and the admin routes that list and delete data.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -41,7 +42,8 @@ async fn store(
     submit(&node.connect(client.map(user_key).as_ref()).await, &record).await
 }
 
-/// Follows the cursor of a usage or prune request. Returns items and bytes by key and kind.
+/// Sends a usage or prune request and fetches all pages of its response. Returns the number of
+/// items and their total bytes, per owner and kind.
 async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, String), (u64, u64)> {
     let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), String::new());
     for _ in 0..100 {
@@ -140,7 +142,7 @@ async fn key_schedules_cannot_flood_full_disk() {
 async fn operator_lists_and_prunes_by_key_kind_and_age() {
     let (node, spammer, other) = (TestNode::start().await, user_key(1), user_key(2));
     let connection = node.connect(Some(&spammer)).await;
-    // Publish more records than one usage page holds.
+    // Publish more records than one usage request scans, so that the response has several pages.
     for time in 0..210 {
         let record = RecordDraft { kind: AUTHOR_ONLY, ..draft(&spammer, time, b"12345678") };
         publish(&connection, &record, &spammer).await;

@@ -97,6 +97,7 @@ async fn subkey_revocation_applies_by_time_of_receipt() {
     )
     .await;
     assert!(!is_served().await, "a revocation should persist after a schedule omits the subkey");
-    // A future-dated record from the revoked subkey must not supersede the user's own update.
+    // The revoked subkey signed a version of the profile with a future timestamp. The server must
+    // still accept the user's own update, although its timestamp is older.
     publish(&connection, &profile(now().0), &master).await;
 }

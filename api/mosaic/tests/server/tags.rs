@@ -24,7 +24,8 @@ async fn find_by_tags(node: &TestNode, reader: u8, tags: &[u8]) -> Vec<Record> {
 
 #[tokio::test]
 async fn private_message_reaches_all_twelve_recipients() {
-    // Only the last recipient is a user of this server.
+    // Only the last of the 12 recipients is a user of this server. The message must still be stored
+    // for all of them.
     let node =
         TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
             .await;
@@ -84,7 +85,8 @@ async fn record_of_any_kind_with_too_many_tags_is_rejected() {
 async fn records_with_max_tags_can_be_pipelined_and_erased() {
     let (node, author) = (TestNode::start().await, user_key(1));
     let connection = node.connect_tcp(None).await;
-    // Links to blobs are the most expensive tags. Seven such records do not fit in one change.
+    // Tags that link to blobs need the most storage operations. Seven records with 64 such tags
+    // each do not fit in one transaction, so the server must split the batch.
     let link = |number: u8| {
         let url = format!("blob:{}", blake3::hash(&[number]));
         [&[77, 0, 0x25, 0, 0, 0, 0, 0], url.as_bytes()].concat()

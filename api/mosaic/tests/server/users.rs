@@ -36,8 +36,8 @@ async fn server_accepts_only_records_by_or_for_its_users() {
         (&outsider, private, &to_member, ResultCode::UNAUTHORIZED),
         (&outsider, Kind::REPLY_COMMENT, &to_member, ResultCode::ACCEPTED),
         (&outsider, direct_message, &to_member, ResultCode::ACCEPTED),
-        // An outside user's key schedule is accepted, because it is needed to verify that user's
-        // subkeys.
+        // A key schedule (list of subkeys) is accepted even from an author who is not a user of
+        // this server. The server needs it to verify replies signed with that author's subkeys.
         (&outsider, Kind::KEY_SCHEDULE, &[], ResultCode::ACCEPTED),
     ] {
         let record = RecordDraft { kind, tags, ..draft(author, 5, b"x") }.sign(author).unwrap();

@@ -64,7 +64,8 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     let future_dated =
         RecordDraft { timestamp: future_dated, ..draft(&author, 0, b"by a clock that is ahead") };
     let future_dated = publish(&connection, &future_dated, &author).await;
-    // Publish more records than one transaction erases.
+    // Publish more records than one transaction can delete, so that deleting them all takes several
+    // transactions.
     for time in 10..80 {
         publish(&connection, &draft(&author, time, b"one of many"), &author).await;
     }
@@ -77,7 +78,8 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     assert_eq!(query(&connection, 0, &by_author).await, (vec![], ResultCode::SUCCESS));
     assert_eq!(submit(&connection, &large).await, ResultCode::UNAUTHORIZED);
     assert_eq!(get(&connection, &[foreign.id()]).await, (vec![foreign], ResultCode::SUCCESS));
-    // Records created after the withdrawal are accepted.
+    // The request to delete all records covers only older records. A record created after it is
+    // accepted.
     let later = RecordDraft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
     publish(&connection, &later, &author).await;
     let unknown = user_key(3);

@@ -48,7 +48,7 @@ pub struct Bootstrap {
     pub seq: i64,
     /// The list of servers or addresses, in text form.
     pub text: String,
-    /// A standard Ed25519 signature by `key`.
+    /// Standard Ed25519 signature of this DHT entry, made with the secret key for `key`.
     pub signature: [u8; 64],
 }
 
@@ -92,20 +92,23 @@ fn signing_input(kind: BootstrapKind, seq: i64, text: &str) -> Vec<u8> {
     format!("4:salt{}:{salt}3:seqi{seq}e1:v{}:{text}", salt.len(), text.len()).into_bytes()
 }
 
-/// The role that a server has for its users.
+/// A service that a Mosaic server provides for its users. Each role stores a different group of
+/// records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServerRole {
-    /// Stores the records that its users publish.
+    /// The server stores the records that its users publish.
     Outbox,
-    /// Stores public records by other authors that notify its users.
+    /// The server stores public records that other authors address to its users, such as replies.
     Inbox,
-    /// Stores private records sent to its users, and serves them only to the recipients.
+    /// The server stores private records that are sent to its users, and serves them only to the
+    /// recipients.
     Encryption,
 }
 
 impl ServerRole {
-    /// All roles, in the order of their bits in a user's bootstrap text.
+    /// All server roles. In a user's server list in the DHT, each role is one bit, in this order
+    /// from the lowest bit.
     pub const ALL: [Self; 3] = [Self::Outbox, Self::Inbox, Self::Encryption];
 
     fn bit(self) -> u8 {
@@ -132,7 +135,7 @@ impl FromStr for ServerRole {
 pub struct ServerUsage {
     /// The server's public key.
     pub server: PublicKey,
-    /// The roles for which the user has chosen this server.
+    /// The roles (outbox, inbox, encryption) that the user wants this server to perform.
     pub roles: BTreeSet<ServerRole>,
 }
 

@@ -97,8 +97,8 @@ impl FilterElement {
         }
     }
 
-    /// Returns whether the record meets this condition. Conditions on tags always pass here,
-    /// because [`FilterMatcher`] checks them together.
+    /// Returns whether the record meets this filter condition. Always returns `true` for a
+    /// condition on tags, because [`FilterMatcher`] checks all of those in a separate step.
     fn matches(&self, record: &Record, received: Timestamp) -> bool {
         match self {
             Self::Authors(keys) => keys.contains(&record.author()),
@@ -190,13 +190,16 @@ impl Filter {
 /// The filter's tags are sorted once. Matching then takes one binary search for each tag of the
 /// record, instead of one lookup for each of the thousands of tags that a filter may have.
 pub struct FilterMatcher<'a> {
-    /// The conditions that are not about tags. Each type occurs at most once.
+    /// The filter's conditions other than those on tags. Each type of condition occurs at most
+    /// once.
     others: Vec<&'a FilterElement>,
     /// The excluded tags, sorted.
     excluded: Vec<Tag<'a>>,
-    /// The included tags, each with the number of the element that names it, sorted.
+    /// Sorted list of the tags in all `IncludedTags` conditions of the filter. Each tag comes with
+    /// the index of its condition.
     included: Vec<(Tag<'a>, usize)>,
-    /// The number of [`FilterElement::IncludedTags`] conditions. A record must meet all of them.
+    /// Number of [`FilterElement::IncludedTags`] conditions in the filter. A matching record must
+    /// have at least one tag from each of them.
     required: usize,
 }
 
@@ -228,7 +231,8 @@ impl<'a> FilterMatcher<'a> {
             + self.included.capacity() * size_of::<(Tag<'_>, usize)>()
     }
 
-    /// Returns an upper bound on the tag lookups that matching this record takes.
+    /// Returns an upper bound on the number of tag lookups needed to match this record against the
+    /// filter.
     pub fn max_lookups(&self, record: &Record) -> usize {
         record.tags().count() + self.required
     }
@@ -256,7 +260,8 @@ impl<'a> FilterMatcher<'a> {
                 .iter()
                 .take_while(|(candidate, _)| *candidate == tag)
                 .peekable();
-            // A record may repeat a tag that thousands of elements name.
+            // Process each distinct tag only once. A record may repeat a tag that appears in
+            // thousands of conditions, which would otherwise make matching slow.
             if matching.peek().is_some() && seen.insert(start) {
                 matching.for_each(|(_, element)| is_met[*element] = true);
             }
@@ -355,7 +360,8 @@ mod tests {
         }
         let all: Vec<_> = cases.iter().map(|(matching, _)| matching.clone()).collect();
         assert!(matches(&all) && matches(&[]));
-        // A record must match every `IncludedTags` element.
+        // The filter has two `IncludedTags` conditions. The record meets only one of them, so it
+        // does not match.
         assert!(!matches(&[
             FilterElement::IncludedTags(tag(&author_key)),
             FilterElement::IncludedTags(tag(&other))
@@ -373,8 +379,9 @@ mod tests {
     #[test]
     fn malformed_filter_is_rejected() {
         let valid = Filter::new(&[FilterElement::Since(Timestamp(1))]).unwrap().bytes().to_vec();
-        // The cases are: wrong total length, zero-length element, overlong element, unknown element
-        // type, and truncated key.
+        // Corrupt one byte of the encoded filter at a time. The cases are: wrong total length,
+        // element of length zero, element that is too long, unknown element type, and truncated
+        // public key.
         for (offset, byte) in [(0, 16), (9, 0), (9, 3), (8, 7), (8, 1)] {
             let mut invalid = valid.clone();
             invalid[offset] = byte;

@@ -46,7 +46,8 @@ pub fn messages(input: &[u8]) {
 }
 
 fn exercise(message: &MosaicMessage) {
-    // Parse without verification, because random input never has a valid signature.
+    // Parse the record without verifying its signature, because random fuzzer input never has a
+    // valid one.
     let parse = |bytes: &Bytes| Record::parse(bytes.clone()).ok();
     if let MosaicMessage::Submission(record) = message
         && let Some(record) = parse(record)

@@ -6,27 +6,31 @@ use ed25519_dalek::Signature;
 
 use crate::{PublicKey, Record, Tag, Timestamp, array_at};
 
-/// Size of an entry header. The fields, with sizes in bytes, are: kind (1), zero (1), length (2),
-/// marker (2), zeros (2) and timestamp (8).
+/// Size of the header of one entry in a key schedule (a user's list of subkeys). The fields, with
+/// sizes in bytes, are: kind (1), zero (1), length (2), marker (2), zeros (2) and timestamp (8).
 const ENTRY_HEADER_BYTES: usize = 16;
 /// Offset of the subkey in an attestation entry.
 const KEY_OFFSET: usize = ENTRY_HEADER_BYTES + 8;
-/// Entry kind for the attestation of a signing subkey.
+/// Value of the kind field for a key schedule entry that holds an attestation: a subkey's signed
+/// statement that it belongs to the user.
 const ATTESTATION: u8 = 1;
 /// First bytes of an Ed25519 attestation. They are followed by the subkey, the master key, and a
 /// signature over all three.
 const ATTESTATION_PREFIX: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
-/// Marker for a subkey whose past and future signatures are all revoked.
+/// Value of the marker field in a key schedule entry that revokes all past and future signatures of
+/// a subkey.
 const REVOKED: u8 = 0x40;
 /// Marker for a subkey that is revoked from the entry's timestamp onward.
 const REVOKED_SINCE: u8 = 0x41;
 /// Marker for a retired subkey, which may not sign new records.
 const OUT_OF_USE: u8 = 0x4f;
 
-/// Returns each subkey in a key schedule, with the time until which it is valid.
+/// Returns each subkey in a key schedule (a user's list of subkeys), with the time until which the
+/// subkey is valid.
 ///
 /// Active subkeys map to [`Timestamp::MAX`], and fully revoked subkeys map to 0. The map is empty
-/// if the schedule is not signed by its author or its revocations cannot be parsed.
+/// if the author's master key did not sign the schedule, or if the schedule's entries cannot be
+/// parsed.
 pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
     let is_self_signed = schedule.signer() == schedule.author() && !schedule.is_compressed();
     is_self_signed.then(|| parse_subkeys(schedule)).flatten().unwrap_or_default()
@@ -44,7 +48,8 @@ fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
             (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
             _ => continue,
         };
-        // A subkey that is not listed in the tags expires no later than the schedule's timestamp.
+        // A subkey may appear in this payload entry but not in the record's tags, which list the
+        // authorized subkeys. Such a subkey expires no later than the record's timestamp.
         let key = PublicKey(*entry.get(KEY_OFFSET..)?.first_chunk()?);
         let current = keys.entry(key).or_insert(schedule.timestamp());
         *current = valid_until.min(*current);
@@ -52,10 +57,11 @@ fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
     Some(keys)
 }
 
-/// Returns the unexpired subkeys that have signed an attestation for the schedule's author.
+/// Returns the unexpired subkeys in a key schedule that have signed an attestation: a statement
+/// that the subkey belongs to the schedule's author.
 ///
-/// The attestation is required because any user can list any key. Checks at most `limit`
-/// attestations, each with up to 2 signature verifications.
+/// The attestation is needed because a user can list any key, including another person's. This
+/// function checks at most `limit` attestations, each with up to 2 signature verifications.
 pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
     let keys = subkeys(schedule);
     let entries = split_entries(schedule.payload()).unwrap_or_default().into_iter();
@@ -87,7 +93,8 @@ fn split_entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
     while !rest.is_empty() {
         let header = rest.first_chunk::<ENTRY_HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([header[2], header[3]]));
-        // Reject entries shorter than their header. A zero length would loop forever.
+        // Reject an entry whose length field is smaller than its own header. With a length of zero,
+        // this loop would never end.
         let length = Some(length).filter(|length| *length >= ENTRY_HEADER_BYTES)?;
         entries.push(rest.split_off(..length)?);
     }

@@ -38,7 +38,7 @@ impl Kind {
     /// the specification.
     ///
     /// The payload is the server's key (32 bytes), followed by record ids or addresses (48 bytes
-    /// each). An empty list withdraws all records created up to that time.
+    /// each). An empty list deletes all of the author's records up to the timestamp of the request.
     pub const WITHDRAWAL: Self = Self(0x9d3f_27c1_0001_0001);
     /// A user's request that the server publish their server list in the DHT. This kind is a
     /// Heliograph extension. See [`Bootstrap::from_payload`](crate::Bootstrap::from_payload).

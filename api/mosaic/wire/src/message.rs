@@ -40,7 +40,7 @@ impl ResultCode {
     pub const DUPLICATE: Self = Self(3);
     /// An ephemeral record had no subscribers.
     pub const NO_CONSUMERS: Self = Self(4);
-    /// The requested item was not found.
+    /// The requested record, blob or DHT entry was not found.
     pub const NOT_FOUND: Self = Self(16);
     /// The client must authenticate with a key.
     pub const REQUIRES_AUTHENTICATION: Self = Self(32);
@@ -106,7 +106,8 @@ impl MessageHeader {
                 (32, 32 + MAX_BLOB_BYTES)
             }
             MosaicMessage::HELLO_AUTH => (64, 64),
-            // The remaining types have no body, and the body of an unknown type is never read.
+            // All other known message types have no body. Unknown types also get a length of 0,
+            // because their body is never read.
             _ => (0, 0),
         };
         let body =

@@ -14,7 +14,8 @@ use crate::{
 pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
 /// Size of the fixed record header, which precedes the tags.
 const HEADER_BYTES: usize = 152;
-/// Start of the signed region, which extends to the end of the payload's padding.
+/// Offset in an encoded record at which the signed bytes start. They end after the payload's
+/// padding.
 const SIGNED_OFFSET: usize = 48;
 /// Flag in byte 136 of a record: the payload is compressed with Zstandard.
 const FLAG_COMPRESSED: u8 = 0x01;
@@ -40,7 +41,8 @@ pub enum InvalidRecord {
     /// A reserved flag is set, or the flags select an unsupported signature scheme.
     #[error("record has an unsupported flag set")]
     Flags,
-    /// The id, address or timestamp is malformed, or the id contains a different timestamp.
+    /// The record's id, address or timestamp is malformed, or the timestamp inside the id differs
+    /// from the record's timestamp.
     #[error("record id, address or timestamp is malformed")]
     Identifiers,
     /// The author key or signing key is invalid or weak.
@@ -84,7 +86,7 @@ impl Record {
             return Err(InvalidRecord::Padding);
         }
         Tags::parse(record.tag_section()).map_err(|_| InvalidRecord::Tags)?;
-        // Servers ignore the last 5 flag bytes.
+        // Check only the first 3 of the record's 8 flag bytes. Servers ignore the other 5.
         let [flags, second, third] = array_at(&record.0, 136);
         if flags & !(FLAG_COMPRESSED | FLAG_FROM_AUTHOR) != 0 || second != 0 || third != 0 {
             return Err(InvalidRecord::Flags);
@@ -178,8 +180,9 @@ impl Record {
         Tags::parse(self.tag_section()).expect("the tags were validated when the record was parsed")
     }
 
-    /// Returns `true` if `reader` may read this record. With [`ReadAccess::Notified`], even the
-    /// author needs a notify tag.
+    /// Returns `true` if the record's kind allows `reader` to read it. With
+    /// [`ReadAccess::Notified`], only the users named in the record's notify tags may read it. The
+    /// author is no exception.
     pub fn is_readable_by(&self, reader: Option<&PublicKey>) -> bool {
         match self.kind().read_access() {
             Some(ReadAccess::Public) => true,
@@ -210,7 +213,8 @@ impl Record {
     }
 
     fn payload_len(&self) -> usize {
-        // If the length overflows `usize`, use a value that fails the size check.
+        // If the payload length does not fit in `usize`, return a length that is too large, so that
+        // the record is rejected.
         usize::try_from(u32::from_le_bytes(array_at(&self.0, 148))).unwrap_or(MAX_RECORD_BYTES)
     }
 
@@ -235,10 +239,11 @@ impl fmt::Debug for Record {
 pub struct RecordDraft<'a> {
     /// The kind of the record.
     pub kind: Kind,
-    /// A nonce that distinguishes this address from the author's other addresses. The first bit is
-    /// ignored.
+    /// A value that the author chooses to give the record its own address. Records with the same
+    /// nonce, kind and author share an address. The first bit is ignored.
     pub nonce: [u8; 8],
-    /// The author's master key.
+    /// The author's master public key, which identifies the author even if a subkey signs the
+    /// record.
     pub author: PublicKey,
     /// Creation time of the record.
     pub timestamp: Timestamp,

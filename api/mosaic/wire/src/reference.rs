@@ -20,7 +20,7 @@ pub struct RecordAddress {
     pub nonce: [u8; 8],
     /// The kind of the records at this address.
     pub kind: Kind,
-    /// The author's master key.
+    /// The master public key of the user who writes the records at this address.
     pub author: PublicKey,
 }
 

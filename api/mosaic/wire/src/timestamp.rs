@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// Leap seconds since 1970, which the specification counts as 28 since 2017. Earlier times are off
-/// by the leap seconds added after them.
+/// Number of leap seconds between 1970 and 2017, as the Mosaic specification counts them. The same
+/// offset is applied to all times, so times before 2017 are wrong by the leap seconds that were
+/// added later.
 const LEAP_SECONDS: Duration = Duration::from_secs(28);
 
 /// Nanoseconds since the Unix epoch, including leap seconds. The top bit is always 0.

@@ -25,7 +25,7 @@ pub(crate) enum InvitationError {
     /// The invitation does not exist, has expired or is used up.
     #[error("the invitation is not valid")]
     Invalid,
-    /// The entity transaction failed.
+    /// The transaction on the stored invitation failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
@@ -45,7 +45,8 @@ pub(super) fn create(
     Ok(invitation)
 }
 
-/// Redeems the invitation for a device. Redeeming it again for the same device uses no extra slot.
+/// Uses the invitation to admit a device. If the same device uses it again, the device counts only
+/// once toward the invitation's device limit.
 pub(crate) fn redeem(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -54,8 +55,9 @@ pub(crate) fn redeem(
     let mut invitation: InvitationRow = txn.get("")?.ok_or(InvitationError::Invalid)?;
     let row_key = redemption_key(device);
     if let Some(redemption) = txn.get::<RedemptionRow>(&row_key)? {
-        // A different key is allowed here, because the relay decides which key owns the id. An
-        // operator may have released the id, or the first key may not have registered yet.
+        // This device id has used the invitation before. Accept it even with a different public
+        // key, because the relay decides later which key owns the id. An operator may have
+        // reassigned the id, or the first key may not have registered yet.
         if !redemption.is_repeated {
             txn.put(row_key, &RedemptionRow { is_repeated: true, ..redemption });
         }
@@ -70,10 +72,11 @@ pub(crate) fn redeem(
     Ok(())
 }
 
-/// Frees the invitation slot of a device whose id was already taken, so that it can retry with
-/// another id.
+/// Undoes a device's use of an invitation after its registration failed because the device id was
+/// taken. The client can then use the invitation with another id.
 ///
-/// A slot that was redeemed more than once stays used, because another attempt may have succeeded.
+/// Does nothing if this device id used the invitation more than once, because one of the other
+/// attempts may have succeeded.
 pub(crate) fn undo_redemption(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -209,7 +212,8 @@ mod tests {
         let mut entity = invitation(1);
         assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
         assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()));
-        // The second key won the race, so the request with the first key undoes its redemption.
+        // Two keys tried to register as alice, and the second key succeeded. The failed request now
+        // tries to undo its use of the invitation, but the invitation must stay used up.
         let alice = DeviceId::new("alice").unwrap();
         entity.transact(|txn| undo_redemption(txn, &alice, &[1; 32])).unwrap();
         assert_eq!(try_redeem(&mut entity, "bob", 3), Err(InvitationError::Invalid));

@@ -1,4 +1,4 @@
-//! Stored rows and entity messages for invitations.
+//! The row types that store invitations, and the internal messages that update or expire them.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ pub(super) struct RedemptionRow {
     /// Public key with which the device first redeemed the invitation.
     #[serde(with = "serde_bytes")]
     pub(super) public_key: [u8; 32],
-    /// Whether the device has redeemed the invitation more than once.
+    /// Whether this device id has used the invitation in more than one registration attempt.
     pub(super) is_repeated: bool,
 }
 impl Row for RedemptionRow {}
@@ -40,7 +40,8 @@ impl Row for RedemptionRow {}
 pub(super) struct InvitationExpired;
 impl Row for InvitationExpired {}
 
-/// Message from an invitation to the list: its current state, or `None` if it was deleted.
+/// Internal message that updates one entry in the list of all invitations. Holds the invitation's
+/// current state, or `None` if the invitation was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListUpdate(pub(super) Option<InvitationRow>);
 impl Row for ListUpdate {}

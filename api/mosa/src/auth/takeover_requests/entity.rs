@@ -17,8 +17,8 @@ use crate::entity_list::{eviction_candidate, scan_list};
 const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
 /// Lifetime of a takeover request. A day is long enough for the user to contact the operator.
 const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of pending requests. When the list is full, the oldest request for the most
-/// requested id is evicted.
+/// Maximum number of pending requests to take over a device id. When the list is full, the device
+/// id with the most requests loses its oldest request.
 pub(super) const MAX_REQUESTS: usize = 1_000;
 /// Exclusive upper bound for scanning release codes. In ASCII, ':' sorts after all digits.
 const CODES_END: &str = ":";
@@ -154,7 +154,8 @@ mod tests {
             (after.len(), codes.collect::<Vec<_>>()),
             (MAX_REQUESTS, vec!["00000000", "00000002"])
         );
-        // The only request for another device id is not evicted, even though it is the oldest.
+        // bob's request is the oldest in the full list. It must not be evicted, because it is his
+        // only request and another device id has many.
         let bob = TakeoverRequest {
             device: DeviceId::new("bob").unwrap(),
             public_key: [2; 32],

@@ -72,8 +72,8 @@ impl DeviceConnection {
         Ok(())
     }
 
-    /// Returns the attached devices, creating the set on first use. From then on, the `sender_id`
-    /// of each frame is checked.
+    /// Returns the set of additional devices that share this connection, creating the set on first
+    /// use. Once the set exists, the `sender_id` of each client frame is checked against it.
     pub(super) fn attached_devices_mut(&mut self) -> &mut AttachedDevices {
         let budget = self.reservation.budget();
         self.attached_devices
@@ -102,8 +102,9 @@ impl DeviceConnection {
         devices
             .attach(&*relay, &send_queue, principal, received)
             .map_err(|_exhausted| codes::OVERLOADED)?;
-        // Require explicit acknowledgements. A Pong only proves that the uplink received a message,
-        // not the attached device.
+        // Several devices now share this connection, so require explicit acknowledgements. A Pong
+        // proves only that a message reached the client that opened the connection, not the device
+        // that it is for.
         self.ack_mode = AckPolicy::Explicit;
         send_frame(out, self.is_msgpack, &frames::attached(&device));
         Ok(())
@@ -124,7 +125,8 @@ impl DeviceConnection {
         Ok(())
     }
 
-    /// Processes the frame that was deferred while `attach` requests were in progress.
+    /// Processes the client frame that had to wait until earlier `attach` requests had finished, if
+    /// there is one.
     pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
         let Some(text) = deferred else { return };
@@ -133,15 +135,16 @@ impl DeviceConnection {
         self.on_frame(&text, &object, out, cx);
     }
 
-    /// Detaches the devices whose subscriptions the cluster has closed, even if the socket is
-    /// blocked.
+    /// Removes from this shared connection the devices whose mailbox subscriptions the cluster has
+    /// closed. This works even if the client has stopped reading from the socket.
     pub(super) fn detach_closed(&mut self, out: &mut SendBuffer) {
         if self.attached_devices.is_none() {
             return;
         }
         for (attached, reason) in self.send_queue.take_closed() {
             if reason == CloseReason::NodeRestarting {
-                // The node is restarting, so drain the whole connection.
+                // The device's subscription was closed because the node is restarting. That affects
+                // every device, so shut down the whole connection gracefully.
                 self.start_drain();
                 continue;
             }
@@ -168,7 +171,8 @@ impl DeviceConnection {
         send_frame(out, self.is_msgpack, &frame);
     }
 
-    /// Writes a queued item for an attached device, unless the device has detached.
+    /// Writes an item from the send queue to the send buffer, for a device on this shared
+    /// connection. Drops the item if the device has left the connection.
     pub(super) fn deliver_to_attached(
         &mut self,
         attached: &Arc<AttachedDevice>,

@@ -51,28 +51,32 @@ const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
 /// Time for which a draining connection waits for pending requests and Pongs. Requests take
 /// milliseconds, and a Pong takes one round trip.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Additional time for which a draining connection waits for in-flight requests after it stops
-/// reading frames.
+/// Time for which a connection that is shutting down waits for its unfinished cluster requests,
+/// after it has stopped reading client frames.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between `unavailable` frames about the same recipient.
 const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of recent `unavailable` frames tracked for rate limiting.
+/// Maximum number of sender and recipient pairs for which the connection remembers a recent
+/// `unavailable` frame. They are remembered to limit how often that frame is sent.
 const MAX_UNAVAILABLE_NOTICES: usize = 256;
 /// Maximum number of delivered but unacknowledged messages per connection. At the limit, delivery
 /// pauses until the client responds to a Ping.
 const MAX_UNACKNOWLEDGED: usize = 4_096;
-/// Maximum number of outstanding acknowledgement Pings. One Pong also confirms all earlier Pings.
+/// Maximum number of unanswered WebSocket Pings that ask the client to confirm messages. One Pong
+/// also answers all earlier Pings.
 const MAX_PENDING_PINGS: usize = 16;
 
 /// Result of a request that the connection made to the cluster.
 enum Completion {
-    /// Result of sending a message, with its id and the attached device that sent it, if any.
+    /// Result of sending a message. The fields are the message id, the sender if it is an attached
+    /// device on a shared connection, and the result.
     Sent(MessageId, Option<DeviceId>, Result<Accepted, RelayError>),
-    /// Result of forwarding an ephemeral frame, with the attached sender, if any, and the
-    /// recipient.
+    /// Result of forwarding a real-time frame that is never stored. The fields are the sender if it
+    /// is an attached device on a shared connection, the recipient, and the result.
     Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
-    /// Result of authenticating a device to attach, with its expected id and the messages that it
-    /// already received.
+    /// Result of authenticating a device that wants to join this connection. The other fields are
+    /// the device id that the client named, and the messages that the device received on an earlier
+    /// connection.
     Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
 }
 
@@ -83,38 +87,46 @@ type RequestFuture = BoxFuture<'static, (Completion, usize)>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DrainPhase {
     NotDraining,
-    /// Delivery has stopped. The connection waits until the deadline for pending requests and
-    /// Pongs.
+    /// First phase of the shutdown: no more messages are delivered. Until this deadline, the
+    /// connection waits for its cluster requests to finish and for the client's Pongs.
     Quiescing(Instant),
-    /// Reading has stopped too. The connection waits until the deadline for in-flight requests.
+    /// Second phase of the shutdown: client frames are no longer read. Until this deadline, the
+    /// connection waits for its cluster requests to finish.
     AwaitingInFlight(Instant),
     /// The connection is closing and exchanges no more messages.
     Closed,
 }
 
-/// A WebSocket Ping whose Pong confirms the messages written before it.
+/// A WebSocket Ping that was sent after some messages. The client's Pong confirms that it has
+/// received those messages.
 struct AckPing {
     nonce: u64,
-    /// Number of messages that the Ping confirms, counted from the start of the connection.
+    /// Total number of messages that were sent on this connection before the Ping. The client's
+    /// Pong confirms all of them.
     covered_count: u64,
 }
 
-/// Messages and Pings that are waiting for a Pong.
+/// The messages that the client has not yet confirmed with a WebSocket Pong, and the Pings that it
+/// has not yet answered.
 #[derive(Default)]
 struct Unacknowledged {
-    /// Each message's priority and sequence number, and whether a Pong acknowledges it (`true`) or
-    /// only marks it as retained.
+    /// Priority and sequence number of each unconfirmed message, and a flag. If the flag is `true`,
+    /// a Pong acknowledges and deletes the message. If it is `false`, the message stays available
+    /// over REST.
     items: VecDeque<(Priority, u64, bool)>,
-    /// Number of messages already confirmed and removed from `items`.
+    /// Number of messages that the client has confirmed with a Pong on this connection. They are no
+    /// longer in `items`.
     acked_count: u64,
     pings: VecDeque<AckPing>,
 }
 
-/// A pending check that verifies the API key behind a resume ticket, or finds out why a key was
+/// A running cluster request about the connection's API key. It has one of two purposes: to verify
+/// the key after the client reconnected with a short-lived ticket, or to find out why the key was
 /// revoked.
 struct KeyCheck {
     future: BoxFuture<'static, Result<(), RelayError>>,
-    /// Messages from an earlier connection to acknowledge once the key is verified.
+    /// Messages that the client reported as received on an earlier connection. They are
+    /// acknowledged once the API key has been verified.
     implicit_acks: Vec<AckItem>,
 }
 
@@ -140,17 +152,19 @@ pub(super) struct DeviceConnection {
     ack_mode: AckPolicy,
     authenticated_at: Instant,
     unacknowledged: Unacknowledged,
-    /// Messages that are in the send buffer but not yet written to the socket.
+    /// Priority and sequence number of each message that is in the send buffer but not yet written
+    /// to the socket.
     unwritten: Vec<(Priority, u64)>,
     /// Requests in flight to the cluster, or `None` if there are none.
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
-    /// Memory reservation for the in-flight requests.
+    /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
     unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
     /// The attached devices. `None` until the client first tries to attach one.
     attached_devices: Option<Box<AttachedDevices>>,
     key_check: Option<Box<KeyCheck>>,
-    /// Token buckets for the connection's bandwidth limit, one per direction.
+    /// Token buckets that limit the bandwidth of this connection: one for incoming and one for
+    /// outgoing bytes.
     link_buckets: [BandwidthBucket; 2],
     drain_phase: DrainPhase,
     is_msgpack: bool,
@@ -158,8 +172,8 @@ pub(super) struct DeviceConnection {
 }
 
 impl DeviceConnection {
-    /// Subscribes the connection to the device's mailbox. `received` lists the messages that the
-    /// device got on an earlier connection.
+    /// Creates the state of an authenticated connection and subscribes to the device's mailbox.
+    /// `received` lists the messages that the device got on an earlier connection.
     pub(super) fn new(
         service: Arc<SocketService>,
         budget: &MemoryBudget,
@@ -176,7 +190,8 @@ impl DeviceConnection {
         let sink = Arc::clone(&send_queue) as Arc<_>;
         let session = service.relay.connect(&principal, received, window, sink);
         let implicit_acks: Vec<AckItem> = match ack_mode {
-            // The app itself reported these messages as received, so they count as acknowledged.
+            // The client app listed these messages as received on an earlier connection. It does
+            // not send explicit acknowledgements, so treat that list as an acknowledgement.
             AckPolicy::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
@@ -210,11 +225,12 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns `true` if the connection can process another frame from the client.
+    /// Returns `true` if the connection can process another WebSocket frame from the client now. If
+    /// it is `false`, reading from the socket pauses.
     pub(super) fn is_ready_for_input(&self) -> bool {
         let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.len());
-        // Under memory pressure, allow only one request per connection. Further frames wait in the
-        // socket.
+        // When memory for clients is low, allow only one unfinished cluster request per connection.
+        // The client's further frames stay unread in the socket.
         let is_under_pressure = self.reservation.budget().is_under_pressure();
         let max_in_flight = if is_under_pressure { 1 } else { self.service.config.max_in_flight };
         let has_deferred = self
@@ -245,8 +261,9 @@ impl DeviceConnection {
         }
     }
 
-    /// Advances the drain after a timeout. The first timeout stops reading frames, and the second
-    /// closes the connection even if requests are in flight.
+    /// Moves the connection's graceful shutdown to its next phase when the current phase times out.
+    /// After the first timeout, no more client frames are read. After the second, the connection
+    /// closes even if cluster requests are unfinished.
     pub(super) fn on_deadline(&mut self, out: &mut SendBuffer) {
         match self.drain_phase {
             DrainPhase::Quiescing(_) => {
@@ -322,7 +339,8 @@ impl DeviceConnection {
         if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
     }
 
-    /// Counts one request against the rate limit of the device that sent the frame.
+    /// Counts a WebSocket frame as one request toward the rate limit of the device that sent it.
+    /// Fails if the limit is exceeded.
     fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
         let device = attached_sender
             .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
@@ -375,7 +393,8 @@ impl DeviceConnection {
         let attached_sender =
             attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
         if !self.service.relay.client_policy().ephemeral_frames_enabled {
-            // A call sends about 50 frames per second, so report the error only once per second.
+            // The operator has disabled real-time frames. A voice or video call sends about 50 of
+            // them per second, so report the error only once per second.
             return match self.should_notify_unavailable((attached_sender, recipient)) {
                 true => Err(codes::SWITCHED_OFF.into()),
                 false => Ok(()),
@@ -426,8 +445,8 @@ impl DeviceConnection {
         Ok(bytes)
     }
 
-    /// Starts a request and polls it immediately, because the cluster orders messages by their
-    /// first poll.
+    /// Starts a cluster request and polls its future immediately. The cluster orders messages by
+    /// the time at which their futures are first polled, so this keeps the client's order.
     fn start_request(
         &mut self,
         mut future: RequestFuture,
@@ -486,8 +505,8 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns `true` if the rate limit allows another `unavailable` notice for this sender and
-    /// recipient.
+    /// Returns `true` if the sender may be told again that this recipient is unavailable. Such
+    /// notices are rate-limited for each pair of sender and recipient.
     fn should_notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId)) -> bool {
         let now = Instant::now();
         let notices = &mut self.unavailable_notices;
@@ -499,10 +518,11 @@ impl DeviceConnection {
         true
     }
 
-    /// Drives in-flight requests and moves queued items into the send buffer.
+    /// Polls the connection's unfinished cluster requests, and moves messages from the send queue
+    /// into the socket's send buffer.
     pub(super) fn poll(&mut self, urls: &PublicUrls, out: &mut SendBuffer, cx: &mut Context<'_>) {
-        // Check for a close first, so that a revoked key closes the connection even if the socket
-        // is blocked.
+        // First check whether the cluster wants this connection closed. A revoked API key must
+        // close the connection even if the client has stopped reading from the socket.
         match self.send_queue.poll_close(cx) {
             None => {}
             Some(CloseReason::NodeRestarting) => self.start_drain(),
@@ -571,11 +591,11 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns `true` if a Pong may acknowledge the message, because it was accepted after this
-    /// connection's grace period.
+    /// Returns `true` if a WebSocket Pong may acknowledge the message. This requires that the
+    /// cluster accepted the message at least `pong_grace` after the connection was authenticated.
     ///
-    /// The grace period uses the monotonic clock. A wrong wall clock therefore cannot affect
-    /// messages that are written during the grace period.
+    /// That period is measured with the monotonic clock. A wrong wall clock therefore cannot affect
+    /// messages that are written during the period.
     fn is_pong_final(&self, message: &Message) -> bool {
         let grace = self.service.config.pong_grace;
         let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
@@ -585,7 +605,8 @@ impl DeviceConnection {
         since_grace.is_some_and(|since_grace| age <= since_grace)
     }
 
-    /// Adds a Ping whose Pong acknowledges all messages before it.
+    /// Adds a WebSocket Ping to the send buffer. The client's Pong will confirm all messages sent
+    /// before the Ping.
     fn send_ack_ping(&mut self, out: &mut SendBuffer) {
         let unacked = &mut self.unacknowledged;
         let covered_count = unacked.acked_count + unacked.items.len() as u64;
@@ -596,8 +617,8 @@ impl DeviceConnection {
         unacked.pings.push_back(AckPing { nonce: out.push_ping(), covered_count });
     }
 
-    /// Marks all buffered messages as delivered after the send buffer has been flushed to the
-    /// socket.
+    /// Tells the cluster that all messages in the send buffer have been delivered. Called after the
+    /// buffer has been written to the socket.
     pub(super) fn on_flushed(&mut self) {
         if let Some(attached_devices) = &mut self.attached_devices {
             metrics::record_delivered(attached_devices.on_flushed());
@@ -610,7 +631,8 @@ impl DeviceConnection {
         self.session.mark_delivered(&written);
     }
 
-    /// Handles a Pong, which confirms the messages covered by its Ping and by all earlier Pings.
+    /// Handles a WebSocket Pong, which confirms that the client has received all messages sent
+    /// before the matching Ping.
     pub(super) fn on_pong(&mut self, nonce: u64) {
         let unacked = &mut self.unacknowledged;
         let is_confirmed = |ping: &&AckPing| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
@@ -631,7 +653,8 @@ impl DeviceConnection {
         }
         unacked.acked_count = covered_count;
         if unacked.items.is_empty() {
-            // Free the buffers to keep idle connections small.
+            // All messages are confirmed. Free the memory of the two empty queues, so that idle
+            // connections stay small.
             unacked.items = VecDeque::new();
             unacked.pings = VecDeque::new();
         }
@@ -639,8 +662,9 @@ impl DeviceConnection {
         self.session.retain(&retained);
     }
 
-    /// Checks whether the key was revoked because of a ban. A banned client gets a different close
-    /// code, so that it does not retry with a new key.
+    /// Starts checking whether the connection's API key was revoked because the device was banned.
+    /// A banned client gets a different WebSocket close code, so that it does not retry with a new
+    /// key.
     fn check_revocation_reason(&mut self) {
         let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
         let device = self.principal.device.clone();

@@ -1,8 +1,11 @@
-//! Bandwidth limits for a WebSocket connection and its attached devices.
+//! Bandwidth limits for a WebSocket connection and for the devices that share it.
 //!
-//! A single device's connection is read and written no faster than its limit. Attached devices
-//! share the connection's limit. When bandwidth is scarce, messages from a device that exceeds its
-//! share are delayed so that other devices can continue.
+//! If only one device uses the connection, the socket is read and written no faster than that
+//! device's limit.
+//!
+//! If several devices share the connection, they also share the connection's limit. When little
+//! bandwidth is left, messages from a device that uses more than its share are delayed, so that the
+//! other devices can continue.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
@@ -16,11 +19,13 @@ use crate::{
     bandwidth::device_rate, codes, socket::attached::SendLock, socket::service::SocketService,
 };
 
-/// Maximum number of messages per attached device that may wait for bandwidth. More are rejected,
-/// because all devices share the connection's limit on in-flight requests.
+/// Maximum number of messages from one device on a shared connection that a bandwidth limit may
+/// delay at once. Further messages are rejected, because delayed messages count toward the
+/// connection's limit on unfinished requests, which all devices share.
 const MAX_THROTTLED_MESSAGES: usize = 16;
 
-/// State for sending a message once its sender's bandwidth limit allows it.
+/// The data needed to delay a message until its sender's bandwidth limit allows it, and then to
+/// send it.
 pub(super) struct ThrottledSend {
     pub(super) service: Arc<SocketService>,
     pub(super) send_lock: SendLock,
@@ -40,7 +45,8 @@ impl DeviceConnection {
         let link_allowance =
             self.link_buckets[direction as usize].available(policy.link_rate, now)?;
         let device_allowance = match &self.attached_devices {
-            // With attached devices, each sender is throttled per message in `throttle_send`.
+            // Several devices share this connection, so no per-device limit applies to the socket.
+            // Instead, `throttle_send` delays each message according to its sender's limit.
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
@@ -51,7 +57,8 @@ impl DeviceConnection {
         Ok(link_allowance.min(device_allowance))
     }
 
-    /// Counts bytes read or written against the bandwidth limits.
+    /// Counts bytes read from or written to the socket toward the bandwidth limits of the
+    /// connection and its device.
     pub(crate) fn consume_bandwidth(&mut self, direction: TrafficDirection, bytes: usize) {
         if !self.service.bandwidth.is_enabled() {
             return;
@@ -65,11 +72,11 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns the throttle for a message on a connection with attached devices, or `None` if it
-    /// can be sent immediately.
+    /// Decides whether a bandwidth limit applies to a message on a connection that several devices
+    /// share. Returns the state for delaying the message, or `None` if it can be sent immediately.
     ///
     /// # Errors
-    /// Returns a 429 problem if too many of the device's messages are already waiting.
+    /// Returns a 429 error if too many of the device's messages are already waiting.
     pub(super) fn throttle_send(
         &mut self,
         sender: Option<&DeviceId>,
@@ -87,8 +94,9 @@ impl DeviceConnection {
                 rate = if rate == 0 { share } else { rate.min(share) };
             }
         }
-        // Each waiting message holds a reference to the lock, in addition to this clone and the
-        // device's own. A new message must queue behind them.
+        // Count the device's delayed messages, because a new message must wait behind them. Each of
+        // them holds a reference to `send_lock`. Two more references exist: the local variable and
+        // the one stored for the device.
         let waiting = Arc::strong_count(&send_lock) - 2;
         if waiting >= MAX_THROTTLED_MESSAGES {
             return Err(codes::RATE_LIMITED.into());
@@ -103,8 +111,8 @@ impl DeviceConnection {
 }
 
 impl ThrottledSend {
-    /// Sends a message once the bandwidth limit allows it, after the device's earlier throttled
-    /// messages.
+    /// Sends a message as soon as its sender's bandwidth limit allows it. Earlier delayed messages
+    /// from the same device are sent first.
     pub(super) fn send(
         self,
         session: Arc<dyn Session>,
@@ -126,8 +134,9 @@ impl ThrottledSend {
                 rate,
                 Instant::now(),
             );
-            // Poll once while holding the lock, because the cluster orders messages by their first
-            // poll.
+            // Poll the send future once before releasing the lock. The cluster orders messages by
+            // the time at which their futures are first polled, so this keeps the device's messages
+            // in order.
             let mut sending = session.send(message, service.timeout.deadline());
             let first_poll = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
             drop(guard);

@@ -141,7 +141,7 @@ impl RawWsClient {
         let mut bytes = Vec::new();
         write_masked_frame(&mut bytes, opcode, payload, [1, 2, 3, 4]);
         bytes[0] &= 0x7f;
-        // The write may fail if the server has already closed the connection.
+        // Ignore a write error, because the server may already have closed the connection.
         let _ = with_timeout(self.stream.write_all(&bytes)).await;
     }
 
