@@ -16,6 +16,36 @@
 //! * [`namespace`] creates a private network namespace, and [`fd_limit`] raises the file descriptor
 //!   limit.
 //! * [`load`] measures throughput, latency and memory use for the `load` program.
+//!
+//! # Example
+//!
+//! Check a history in which the cluster accepted a message but never delivered it.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use heliograph_chaos_tests::{
+//!     checker::{Anomaly, safety::total_queue},
+//!     history::{Event, History, MailboxNumber, MessageNumber, Operation, Phase},
+//! };
+//!
+//! let (mailbox, message) = (MailboxNumber(1), MessageNumber(1));
+//! let send = Operation::Send { mailbox, priority: 0, message };
+//! let event = |millis, phase, operation| Event {
+//!     at: Duration::from_millis(millis),
+//!     process: 1,
+//!     phase,
+//!     operation,
+//! };
+//! let events = vec![
+//!     event(0, Phase::Invoke, send.clone()),
+//!     event(5, Phase::Ok, send),
+//!     event(900, Phase::Ok, Operation::FinalRead { mailbox, pending: 0 }),
+//! ];
+//!
+//! let result = total_queue::check(&History { events });
+//! assert_eq!(result.anomalies, [Anomaly::Lost { mailbox, message }]);
+//! ```
 
 mod address;
 mod binary;
