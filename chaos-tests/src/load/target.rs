@@ -51,7 +51,7 @@ const WORKER_THREADS_ENV: &str = "HELIOGRAPH_NODE__WORKER_THREADS";
 impl ClusterSpec {
     /// Converts the specification to options for [`LocalCluster::start`]. The machine's cores are
     /// divided among the nodes, as in `heliograph dev`, unless the environment sets a thread count.
-    pub(super) fn to_options(&self, name: &'static str) -> ClusterOptions {
+    pub(super) fn to_options(self, name: &'static str) -> ClusterOptions {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
         // Lift the per-sender and new-device quotas, because a few new senders fill all mailboxes.
         for share in ["SENDER", "NEWCOMERS"] {
