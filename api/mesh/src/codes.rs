@@ -35,7 +35,7 @@ heliograph_server::codes! {
     TOO_MANY_NODES = 409 "too_many_nodes", "The plan's radio limit is reached", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
     /// The token is invalid, expired or revoked.
     SESSION_INVALID = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
-    /// No gateway has heard the radio yet.
+    /// No gateway has received a packet from this radio yet.
     NODE_UNKNOWN = 404 "node_unknown", "No gateway has heard this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its node \
          info. This can take up to 3 hours.";
     /// The node number derived from the key belongs to another mesh node.
@@ -49,7 +49,7 @@ heliograph_server::codes! {
     /// The message cannot be deleted because it has not been transmitted yet.
     MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway", "Delete the message after it is transmitted or fails. If no gateway transmits it within \
          a day, it fails and is refunded.";
-    /// The message is plaintext, but no gateway that hears the radio can send plaintext.
+    /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
     MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "Encrypt the message for the radio's `public_key` and send it in `sealed`. No gateway \
          that hears this radio supports plaintext (see `takes_texts`).";
     /// The plaintext message contains a word that the operator has blocked.

@@ -129,8 +129,8 @@ impl Frontend for MeshFrontend {
     }
 }
 
-/// Returns the handlers for all mesh entities. Every cluster node needs them, even if the frontend
-/// is disabled there.
+/// Returns the message handlers for all entities (replicated sets of rows) of the mesh frontend.
+/// Every cluster node must register the handlers, even a node on which the frontend is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(accounts::AccountHandler),

@@ -6,10 +6,12 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-/// Row key of the lease. It sorts after all ids in the same entity.
+/// Key of the row that stores which cluster node holds the lease. The key sorts after all ids, so a
+/// scan of the ids stored next to it does not include it.
 const LEASE_KEY: &str = "~turn";
 
-/// The lease holder's id and the expiry time, in milliseconds since the Unix epoch.
+/// A stored lease on a background task: the id of the cluster node that holds it, and the expiry
+/// time in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease(u64, u64);
 impl Row for Lease {}

@@ -45,7 +45,8 @@ impl Maintenance {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             if let Err(problem) = self.tick(&mut reconciler).await {
-                // The cluster is unavailable. The next tick retries.
+                // Maintenance failed because the cluster is unavailable. The next iteration of the
+                // loop tries again.
                 tracing::debug!(code = problem.code().as_str(), "mesh maintenance failed");
             }
         }
@@ -57,7 +58,8 @@ impl Maintenance {
             !(gateways.is_empty() && self.billing.is_none()) && self.acquire_lease().await?;
         let mut stats = QueueStats::default();
         let now_ms = self.cluster.now_ms();
-        // A node without the lease reads no gateways and reports zero.
+        // Only the cluster node that holds the maintenance lease reads the gateways' queues. All
+        // other nodes report zero queued messages.
         for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
             let status = self.cluster.read(&gateway_entity(number), rules::read_status).await?;
             let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
@@ -71,7 +73,8 @@ impl Maintenance {
             let count = self.cluster.read(&refunds_entity, refunds::total).await?;
             counter!(REFUNDED_MESSAGES).absolute(count);
         }
-        // Reconcile last, so that the queue metrics are updated even if the billing server is down.
+        // Poll the billing server for open orders last, so that the metrics above are updated even
+        // if that server is down.
         let needs_review = match &self.billing {
             Some(billing) if holds_lease => reconciler.run_round(billing).await?,
             _ => 0,

@@ -55,8 +55,8 @@ pub(crate) struct Uplink {
 }
 
 impl Uplink {
-    /// Decodes an envelope from `gateway`. Returns `None` if it is invalid or the packet itself
-    /// came via MQTT.
+    /// Decodes an MQTT message (an envelope) in which `gateway` reports a mesh packet. Returns
+    /// `None` if the envelope is invalid, or if the packet had already passed through MQTT before.
     pub(crate) fn decode(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
         let envelope = Envelope::parse(envelope).ok()?;
         let packet = envelope.packet?;
@@ -98,15 +98,17 @@ fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> Up
     {
         return UplinkPayload::Position(GeoPosition { latitude, longitude });
     }
-    // A gateway's owner has connected it to the Internet, which implies consent to be listed.
+    // A gateway always appears in the public list of radios. Connecting it to the Internet counts
+    // as its owner's consent.
     let is_public = data.allows_mqtt() || packet.from == gateway;
     data.as_user().map_or(UplinkPayload::Other, |user| {
         UplinkPayload::NodeInfo(to_node_user(&user, is_public))
     })
 }
 
-/// Converts node info for storage. For a private radio, only the key is kept, because web users
-/// need it to decrypt that radio's messages.
+/// Converts the names and public key that a radio announced into their stored form. If the radio
+/// has not agreed to be listed publicly, the names are dropped. The key is always kept, because web
+/// users need it to decrypt the radio's messages.
 fn to_node_user(user: &User, is_public: bool) -> NodeUser {
     let public_name = |public_name: String| if is_public { public_name } else { String::new() };
     NodeUser {
@@ -127,8 +129,8 @@ pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
     outgoing.pki_envelope(job.content.payload.clone().into(), from)
 }
 
-/// Returns the MQTT topic and JSON document for a plaintext message. The text starts with the web
-/// user's name, because the gateway sends it as its own.
+/// Returns the MQTT topic and the JSON document that ask a gateway to send a plaintext message. The
+/// web user's name is put before the text, because recipients see the gateway as the sender.
 pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, Bytes) {
     let target = NodeNum(job.to);
     let text = job.content.as_text().unwrap_or_default();
@@ -171,7 +173,8 @@ pub(crate) fn web_display_name(name: &str) -> String {
 fn impersonates_service_node(name: &str) -> bool {
     let name = name.to_lowercase().replace('0', "o").replace('5', "s");
     let words = name.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
-    // Allow real names that merely start with "stop", such as Stopford.
+    // A name that starts with "stop" is allowed if its first word is longer than that, such as
+    // "Stopford".
     let is_short_first_word = words.clone().next().is_some_and(|first| first.len() <= "stop".len());
     let letters: String = words.collect();
     letters.starts_with("stopends") || is_short_first_word && letters.starts_with("stop")

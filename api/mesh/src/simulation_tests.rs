@@ -39,7 +39,8 @@ struct Simulation {
     rng: StdRng,
     plans: PlanCatalog,
     is_online: [bool; GATEWAYS as usize],
-    /// The user and message id of every send attempt.
+    /// The number of the web user and the message id, for every message that the simulation tried
+    /// to send.
     sent: Vec<(u32, String)>,
 }
 
@@ -73,7 +74,8 @@ impl Simulation {
         if self.rng.random_bool(0.15) {
             self.send_random_messages();
         }
-        // One outage of all gateways lasts longer than a message can stay queued.
+        // All gateways are offline for 2 days. This is longer than a message can wait for a
+        // gateway, so some messages expire.
         let is_outage = (10..12).contains(&(self.world.now_ms / 1000 / DAY_SECS));
         for gateway in 0..if is_outage { 0 } else { GATEWAYS } {
             while self.is_online[gateway as usize] && self.transmit(gateway) {}
@@ -121,7 +123,8 @@ impl Simulation {
             .collect();
         let from = user.to_string();
         let plans = self.plans.clone();
-        // Sometimes send the request twice. A rejected request must have no effect.
+        // Sometimes submit the same request twice, as a retrying client would. Errors are ignored,
+        // because a rejected request must not change anything.
         for _ in 0..self.rng.random_range(1..3) {
             let _ = self
                 .world
@@ -143,7 +146,8 @@ impl Simulation {
         let error = match self.rng.random_range(0..10) {
             0..5 => 0,
             5..7 => 35,
-            // The radio is asleep, or its acknowledgment is lost.
+            // In the remaining cases no delivery report arrives, as if the radio were asleep or its
+            // acknowledgment were lost.
             _ => return true,
         };
         let packet_id = job.content.packet_id;
@@ -180,7 +184,8 @@ fn check_lifecycle(row: &MessageRow) -> bool {
     };
     let first_terminal = states.iter().position(|state| !is_non_terminal(state)).unwrap();
     let tail = &states[first_terminal..];
-    // Only a late acknowledgment may change a final state.
+    // The states `Delivered` and `Failed` are final, with one exception: a late acknowledgment
+    // changes `Failed` to `Delivered`.
     assert!(matches!(tail, [_] | [MessageState::Failed, MessageState::Delivered]), "{states:?}");
     assert!(row.history.is_sorted_by_key(|(_, at)| *at), "{states:?}");
     let was_transmitted = states.contains(&MessageState::Transmitted);
@@ -224,15 +229,17 @@ fn simulated_month_finishes_all_messages_and_balances_quotas() {
                 send_times.entry(row.node).or_default().extend(queued.map(|_| row.history[0].1));
             }
         }
-        // These are send times. Requests reach the radio's entity up to a minute later, so shorten
-        // the window.
+        // Check that no radio accepted more than 10 messages in an hour. The recorded times are
+        // send times, and the limit is applied up to a minute after sending. The check therefore
+        // uses 59 minutes.
         for times in send_times.values_mut() {
             times.sort_unstable();
             let window_ms = 3_600_000 - 60_000;
             assert!(times.windows(11).all(|window| window[10] - window[0] >= window_ms), "{seed}");
         }
     }
-    // The simulation must have produced each of these failure reasons.
+    // Check that the simulation covered the main failure cases: at least one message must have
+    // failed for each reason below.
     for reason in [
         FailureReason::NoGateway,
         FailureReason::NoAcknowledgement,

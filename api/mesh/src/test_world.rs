@@ -16,15 +16,16 @@ use crate::{
     plans::refunds::RefundsHandler,
 };
 
-/// Orders events by due time in milliseconds, then by scheduling order.
+/// Sort key of a scheduled message or timer: its due time in milliseconds, then a counter that
+/// preserves the order of scheduling.
 type EventKey = (u64, u64);
 
 /// In-memory mesh entities with their pending messages, timers and simulated clock.
 #[derive(Default)]
 pub(crate) struct TestWorld {
     entities: BTreeMap<EntityId, TestEntity>,
-    /// Undelivered messages as (sender, recipient, body). A timer is a message from an entity to
-    /// itself.
+    /// Messages between entities that are not delivered yet, as (sender, recipient, body). A timer
+    /// is stored as a message whose sender is also its recipient.
     pending: BTreeMap<EventKey, (EntityId, EntityId, Bytes)>,
     /// The pending event of each timer, by entity and timer name.
     timers: BTreeMap<(EntityId, Bytes), EventKey>,
@@ -118,7 +119,8 @@ impl TestWorld {
     fn arrival_time(&mut self, from: &EntityId, to: &EntityId) -> u64 {
         let Some(delay_rng) = &mut self.delay_rng else { return self.now_ms };
         let at_ms = self.now_ms + delay_rng.random_range(0..60_000_u64);
-        // No delay exceeds a minute, so later events need no check.
+        // Search only the next minute for earlier messages on the same route, because no message is
+        // delayed longer than that.
         let upcoming = self.pending.range(..=(self.now_ms + 60_000, u64::MAX));
         let mut same_route =
             upcoming.rev().filter(|(_, (a, b, _))| from != to && (a, b) == (from, to));

@@ -32,7 +32,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-/// Maximum time to wait for the relay to acknowledge in-flight envelopes before disconnecting.
+/// Maximum time that the bridge waits, before it disconnects, for the relay to acknowledge the
+/// messages that were already sent.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between log lines with traffic statistics.
 const STATS_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -56,7 +57,8 @@ pub enum BridgeError {
          file with --backlog"
     )]
     BacklogLocked(PathBuf),
-    /// The backlog file could not be opened or read.
+    /// The backlog file, which stores messages until the relay acknowledges them, could not be
+    /// opened or read.
     #[error("cannot open backlog file {0}: {1}")]
     Backlog(PathBuf, io::Error),
     /// The certificate authority file could not be loaded.
@@ -140,7 +142,8 @@ enum RelayFailure {
     Session(RelayUrl, SessionError),
 }
 
-/// An event that cancels the bridge's current operation.
+/// An event that makes the bridge stop what it is doing, such as connecting to a relay or
+/// forwarding messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Interrupt {
     /// The radio connected, disconnected or changed its configuration.
@@ -179,11 +182,11 @@ struct Bridge {
     node: Option<RadioInfo>,
     /// A counter that identifies the current relay connection.
     connection_id: u64,
-    /// MQTT packet ids that the radio has processed and that still need a PUBACK on this
-    /// connection.
+    /// MQTT packet ids of the relay's messages that the radio has processed. The bridge still has
+    /// to send a PUBACK for each id on the current connection.
     pending_acks: Vec<NonZeroU16>,
-    /// Status messages for texts that the radio rejected. They are sent to the relay before the
-    /// PUBACKs.
+    /// Reports for the relay about text messages that the radio rejected. The bridge sends these
+    /// reports before it sends the PUBACKs for the texts.
     pending_rejections: Vec<MqttProxyMessage>,
     stats: Stats,
     next_stats_at: Instant,
@@ -259,7 +262,8 @@ impl Bridge {
                 if let Err(error) = self.run_until(socket.write(out)).await? {
                     return Ok(error);
                 }
-                // More output may have been queued during the write.
+                // Check for output again, because radio events that arrived during the write may
+                // have produced more.
                 continue;
             }
             tokio::select! {
@@ -449,12 +453,14 @@ fn unix_seconds() -> u32 {
     u32::try_from(since_epoch.as_secs()).unwrap_or(u32::MAX)
 }
 
-/// Returns `true` if the message is an MQTT echo that should not be forwarded to the radio.
+/// Returns `true` if the message is an echo that the radio does not need.
 ///
-/// MQTT 3.1.1 echoes every published message back to the radio. The radio only uses echoes of
-/// packets that it originated, as implicit acknowledgments. Other echoes would saturate the serial
-/// link after an outage. Echoes of plaintext-mode texts are dropped too: they do not prove
-/// delivery, but older firmware would stop retransmitting.
+/// With MQTT 3.1.1, the relay sends every message that the radio publishes back to the radio (an
+/// echo). The radio needs only the echoes of packets that it created itself, which it treats as
+/// acknowledgments. After an outage, the other echoes would overload the serial link.
+///
+/// Echoes of texts that were sent in plaintext mode are not needed either. Such an echo does not
+/// prove delivery, but it would make older firmware stop retransmitting the text.
 fn is_redundant_echo(
     message: &MqttProxyMessage,
     radio: NodeNum,

@@ -25,7 +25,7 @@ impl Failover {
         Self { endpoint_count, current: 0, failures: 0 }
     }
 
-    /// Returns the index of the endpoint to try next.
+    /// Returns the index of the endpoint that the next connection attempt should use.
     pub(crate) fn current_index(&self) -> usize {
         self.current as usize
     }

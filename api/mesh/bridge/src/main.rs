@@ -29,7 +29,7 @@ fn run_bridge(args: Args) -> Result<(), BridgeError> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let shutdown = async move {
             tokio::select! {
-                biased; // Both signals trigger the same shutdown.
+                biased; // The order does not matter: SIGTERM and SIGINT have the same effect.
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }

@@ -62,12 +62,12 @@ impl PlaintextProxy {
         self.sent.truncate(MAX_TRACKED_TEXTS - 1);
         self.sent.push_front((id, target));
         let hops = outbound.max_hops.min(MAX_HOPS);
-        // Leave the bitfield unset, so that the radio's settings decide whether MQTT upload is
-        // allowed.
+        // Leave `bitfield` unset. The radio's own settings then decide whether gateways may upload
+        // this text to an MQTT server.
         let data = Data { bitfield: None, ..Data::text(&outbound.text) };
         Ok(Packet {
-            // The radio is always the sender, but the firmware addresses some rejections to the
-            // node in `from`.
+            // The radio sends the packet under its own number regardless of `from`. Set the field
+            // anyway, because the firmware addresses some error reports to the node in `from`.
             from: radio.0,
             to: target.0,
             id,
@@ -108,11 +108,12 @@ impl PlaintextProxy {
         let (topic, from) = match data.as_routing() {
             Some((id, error)) => {
                 let target = match self.target(id) {
-                    // Only an acknowledgment from the recipient proves delivery. An implicit
-                    // acknowledgment from our own radio only means that another node rebroadcast
-                    // the packet.
+                    // Report a success only if the recipient sent the acknowledgment. Our own radio
+                    // also creates an acknowledgment when it hears another radio rebroadcast the
+                    // packet, which does not prove delivery.
                     Some(target) if error != 0 || target == sender => target,
-                    // This report is for a text that was sent before the bridge started.
+                    // The packet id is unknown, so the text was sent before the bridge started.
+                    // Forward the delivery report only if it comes from another radio.
                     None if sender != packet.recipient() => sender,
                     _ => return None,
                 };
@@ -266,7 +267,8 @@ mod tests {
             check_status(NodeNum(9), 5, Arrived).is_none(),
             "an acknowledgment from another node must not count as delivery"
         );
-        // For a text sent before the bridge started, only a report from the recipient is forwarded.
+        // The bridge does not know packet 6, as if that text was sent before the bridge started.
+        // The bridge forwards the recipient's delivery report, but not a report from its own radio.
         assert!(check_status(TARGET, 6, Arrived).is_some());
         assert!(check_status(RADIO, 6, MaxRetransmit).is_none());
     }
@@ -305,7 +307,8 @@ mod tests {
 
     #[test]
     fn longest_text_fits_in_backlog_slot() {
-        // Set every packet field that a radio can report, to get the largest encoding.
+        // Set every packet field that a radio can report, so that the encoded packet is as large as
+        // possible.
         let largest = Packet {
             channel: u32::MAX,
             rx_snr: 1.0,

@@ -25,7 +25,9 @@ impl ThrottledLog {
         }
     }
 
-    /// Returns the message and the number of suppressed repeats, or `None` to suppress the message.
+    /// Decides whether to log `message`. Returns `None` if the same message was logged recently.
+    /// Otherwise returns the message and the number of repeats that were skipped since the last log
+    /// line.
     fn throttle(&mut self, message: String, now: Instant) -> Option<(String, u64)> {
         if let Some((last_message, logged_at)) = &self.last
             && *last_message == message
@@ -38,7 +40,8 @@ impl ThrottledLog {
         Some((message, std::mem::take(&mut self.suppressed)))
     }
 
-    /// Clears the history after a recovery, so that the next warning is always logged.
+    /// Forgets the last warning, so that the next warning is always logged. Called when the problem
+    /// is resolved.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }

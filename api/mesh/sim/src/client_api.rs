@@ -39,8 +39,8 @@ pub(crate) struct ClientApi {
     root_topic: String,
     decoder: FrameDecoder,
     output: Vec<u8>,
-    /// MQTT messages buffered until an application is ready. `pending_other` buffers all other
-    /// messages.
+    /// MQTT messages that the radio keeps until a connected application is ready to receive them.
+    /// Messages of other types wait in `pending_other`.
     pending_publishes: VecDeque<FromRadioPayload>,
     pending_other: VecDeque<FromRadioPayload>,
     /// Whether the radio has sent its configuration. Other messages are buffered until then.

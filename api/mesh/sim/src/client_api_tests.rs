@@ -125,7 +125,8 @@ fn app_text_is_sent_as_radio_and_reply_is_delivered() {
 
     app.radio.send_text(1, own, "hello Alice", app.now).unwrap();
     let received = app.advance(10 * SECOND);
-    // The second packet is the other radio's acknowledgment of our acknowledgment.
+    // Two packets arrive. The first is the text. The gateway radio acknowledges the text, and the
+    // second packet confirms that acknowledgment.
     let [FromRadioPayload::Packet(packet), FromRadioPayload::Packet(_)] = &received[..] else {
         panic!("{}", received.len())
     };
@@ -151,7 +152,8 @@ fn rejected_text_reports_routing_error() {
         app.collect_results(3 * SECOND),
         [(QUEUE_STATUS, 2, too_large), (own, 2, too_large)]
     );
-    // The second text is rate limited, and its retry is then dropped as a duplicate.
+    // Send two texts without a pause. The radio rejects the second text because of its rate limit.
+    // When that text is sent again, the radio drops it as a duplicate.
     app.send_text(other, 3, "one");
     app.send_text(other, 4, "two");
     let results = app.collect_results(10 * SECOND);

@@ -229,8 +229,8 @@ impl Driver {
                 was_connected = self.drive(Some(Box::new(socket)), None).await?;
                 self.radio.on_disconnected();
             }
-            // After a working connection ends, retry the other servers, because they may have
-            // recovered.
+            // If this connection had worked, try all other servers before waiting. Servers that
+            // failed earlier may have recovered.
             untried = if was_connected { addresses.len() - 1 } else { untried - 1 };
             if untried == 0 {
                 if !was_connected {
@@ -243,8 +243,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Runs the simulator until the connection ends or `until` is reached. Returns `true` if the
-    /// connection was accepted.
+    /// Runs the simulator until the connection ends or the time `until` is reached. Returns `true`
+    /// if the login succeeded or an application connected.
     async fn drive(
         &mut self,
         mut socket: Option<Box<dyn Duplex>>,

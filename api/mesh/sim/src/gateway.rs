@@ -15,7 +15,8 @@ pub(crate) fn downlink(envelope: &Bytes, gateway: &SimNode, channel: &Channel) -
     let packet = envelope.packet?;
     let is_pki = envelope.channel_id == PKI_CHANNEL;
     let is_known_channel = is_pki || envelope.channel_id == channel.name();
-    // The MQTT server echoes the gateway's own packets back to it.
+    // Detect packets that this gateway published itself, because the MQTT server sends them back.
+    // The gateway must drop such packets.
     let is_own =
         envelope.gateway_id.parse() == Ok(gateway.number) || packet.from == gateway.number.0;
     let is_valid = packet.hop_limit <= MAX_HOPS

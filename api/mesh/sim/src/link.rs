@@ -16,14 +16,14 @@ pub(crate) enum LinkEvent {
     Envelope(Bytes),
     /// The application requested that this packet be sent.
     SendRequest(Packet),
-    /// The link handled a message internally. No action is needed.
+    /// The connection processed an incoming message by itself, so the simulator has nothing to do.
     Handled,
     /// The peer timed out, sent invalid data or disconnected.
     Closed,
 }
 
-/// A protocol state machine that connects the gateway radio to an MQTT server or a proxy
-/// application.
+/// The simulated gateway radio's connection to the outside, as a protocol state machine. The other
+/// end is an MQTT server, or an application that forwards MQTT messages for the radio.
 pub(crate) trait Link: Send {
     /// Notifies the link that its socket has opened.
     fn on_connected(&mut self, now: Duration);
@@ -40,8 +40,9 @@ pub(crate) trait Link: Send {
     /// Publishes an envelope, or buffers it until the link is connected.
     fn publish(&mut self, topic: String, envelope: Bytes, now: Duration);
 
-    /// Sends a message to the application, or buffers it until the application is ready. Does
-    /// nothing on a direct MQTT link.
+    /// Sends a message to the application that is connected to the radio, or buffers the message
+    /// until the application is ready. Does nothing if the radio connects directly to an MQTT
+    /// server.
     fn send_to_app(&mut self, _: FromRadioPayload) {}
 
     /// Returns the time at which [`Link::poll_event`] must next be called.
@@ -66,7 +67,8 @@ pub enum ConnectRejection {
     /// The client is not authorized (return code 5).
     #[error("the radio is not authorized to connect to this server")]
     NotAuthorized,
-    /// The server sent any other return code.
+    /// The server rejected the connection with a return code other than 2 to 5. This is reported as
+    /// an unsupported MQTT version.
     #[error("the server does not support the radio's MQTT version")]
     Protocol,
 }

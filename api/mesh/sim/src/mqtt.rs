@@ -35,7 +35,8 @@ pub(crate) struct MqttClient {
     input: Vec<u8>,
     output: Vec<u8>,
     backlog: VecDeque<(String, Bytes)>,
-    /// Earliest time at which the next incoming packet may be processed.
+    /// Earliest time at which the next MQTT packet from the server may be processed. Like the
+    /// firmware, the simulator pauses between packets.
     next_poll_at: Duration,
     last_received_at: Duration,
     last_sent_at: Duration,

@@ -45,7 +45,7 @@ impl From<SendTextError> for RoutingError {
 /// An event in one simulated radio.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeEvent {
-    /// A new or renamed node announced itself.
+    /// The radio received the name of another mesh node that is new or was renamed.
     PeerDiscovered(NodeNum),
     /// A direct or broadcast text arrived from this node.
     Text(NodeNum, String),
@@ -230,7 +230,8 @@ impl SimNode {
         }
         if let Some((id, error)) = data.as_routing() {
             self.on_routing_result(id, error);
-            // This reply does not request an acknowledgment, which ends the exchange.
+            // If the sender asked for it, acknowledge this delivery report. Do not request an
+            // acknowledgment in return, or the two radios would never stop.
             return wants_ack.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
         }
         if let Some(user) = data.as_user() {
@@ -259,8 +260,8 @@ impl SimNode {
         shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::PkiFailed))
     }
 
-    /// Builds an acknowledgment for packet `id`. Duplicates get the same acknowledgment until that
-    /// is itself acknowledged.
+    /// Builds an acknowledgment for packet `id`. If the packet arrives again, returns the same
+    /// acknowledgment, until the other radio has confirmed that acknowledgment.
     fn acknowledge(&mut self, to: NodeNum, id: u32, now: Duration) -> Packet {
         let ack_for = Some((to.0, id));
         if let Some(entry) = self.unacked.iter().find(|entry| entry.ack_for == ack_for) {
@@ -285,8 +286,8 @@ impl SimNode {
         }
     }
 
-    /// Stores a peer's name and key. The first key is pinned, so announcements with a different key
-    /// are ignored.
+    /// Stores the name and public key that another mesh node announced. Once a node's key is known,
+    /// announcements with a different key are ignored.
     fn on_node_info(&mut self, number: NodeNum, user: &User) {
         let key = user.public_key.as_ref().try_into().ok();
         let previous = self.peers.iter().position(|peer| peer.number == number);

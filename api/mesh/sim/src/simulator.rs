@@ -49,7 +49,7 @@ pub enum RadioSimEvent {
     Disconnected,
     /// No server is reachable. The simulator keeps retrying.
     Unreachable,
-    /// A new or renamed node announced itself.
+    /// A simulated radio received the name of a mesh node that is new or was renamed.
     PeerDiscovered {
         /// Index of the simulated radio that received the announcement.
         radio: usize,

@@ -208,7 +208,8 @@ fn nodes_behind_gateway_are_reached_over_the_air() {
         web.radio.node_numbers().collect::<Vec<_>>()
     );
     let (radio, key) = nodes[2];
-    // The gateway does not forward PKI packets from an unknown sender.
+    // The web user has not announced a public key yet. The gateway therefore does not forward the
+    // user's end-to-end encrypted text.
     web.send_text(radio, &key, "hello");
     assert!(web.advance(10 * SECOND).is_empty());
     web.send_node_info();

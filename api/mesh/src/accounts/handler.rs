@@ -1,4 +1,5 @@
-//! Dispatches the messages that an account entity receives to the domain that handles them.
+//! Receives the internal messages that are sent to an account, and passes each to the module that
+//! handles it.
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,

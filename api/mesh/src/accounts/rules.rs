@@ -24,18 +24,19 @@ pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Resul
     let is_unused = txn.get::<UsedChallengeRow>(&key)?.is_none();
     if is_unused {
         txn.put(&key, &UsedChallengeRow);
-        // Keep the row for twice the challenge lifetime to allow for clock skew between nodes.
+        // Remember the used sign-in challenge for twice its lifetime, because the clocks of cluster
+        // nodes can differ.
         txn.set_timer(&key, 2 * CHALLENGE_TTL, &AccountMessage::ExpireChallenge(nonce.to_owned()));
     }
     Ok(is_unused)
 }
 
-/// Maximum node numbers that one account may try. Collisions are rare: with 65,000 nodes, 1 in
-/// 65,000 numbers is taken.
+/// Maximum number of mesh node numbers that one account may try to reserve. An attempt rarely
+/// fails: even with 65,000 mesh nodes, only 1 in 65,000 numbers is taken.
 const MAX_NODE_ATTEMPTS: u32 = 32;
 
-/// Counts an attempt to claim a node number. Returns `false` if the account has no attempts left.
-/// The limit exists because claimed numbers are never released.
+/// Counts an attempt by the account to reserve a mesh node number. Returns `false` if the account
+/// has no attempts left. Attempts are limited because a reserved number is never released.
 pub(crate) fn record_node_attempt(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -52,14 +53,16 @@ pub(crate) fn record_node_attempt(
     Ok(true)
 }
 
-/// Sets the account's virtual node and returns the previous one. A new key means a new node number.
+/// Sets the account's identity on the mesh (its virtual node) and returns the previous identity.
+/// The node number is derived from the key, so a new key also changes the number.
 pub(crate) fn set_node(
     txn: &mut Transaction<'_>,
     node: &VirtualNode,
 ) -> Result<Option<VirtualNode>, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     if account.node.as_ref().is_none_or(|existing| existing.number != node.number) {
-        // Start at a random id, because radios drop packets whose ids they have seen before.
+        // Start the packet ids of a new mesh node at a random value, because radios drop packets
+        // whose ids they have seen before.
         let [a, b, c, d, ..] = txn.generate_id();
         account.last_packet_id = u32::from_le_bytes([a, b, c, d]);
     }
@@ -94,7 +97,8 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     webhooks::rules::remove_all(txn)?;
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
-    // Keep the sequence number and quota usage, so that a returning user continues with both.
+    // Keep the sequence number of the last message change and the quota usage. If the user signs in
+    // again, both continue from their current values.
     let AccountRow { last_change_seq, usage, .. } = account;
     txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
     messages::deletion::sweep_messages(txn, account.last_change_seq)

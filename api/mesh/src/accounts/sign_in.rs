@@ -36,7 +36,8 @@ struct TokenRequest {
 pub(crate) struct SignInService {
     cluster: Arc<ClusterClient>,
     auth: Arc<TokenAuthenticator>,
-    /// Host of the cluster's public URL, to which signatures are bound.
+    /// Host name in the cluster's public URL. It is part of the text that clients sign, so a
+    /// sign-in signature is valid only for this host.
     public_host: Option<String>,
     sign_in_limiter: RateLimiter<ClientAddr>,
 }

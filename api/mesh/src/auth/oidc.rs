@@ -40,7 +40,7 @@ pub struct ExternalIssuer {
     pub keys: IssuerKeys,
 }
 
-/// Source of the keys that verify an issuer's tokens.
+/// Where the keys come from that verify the tokens of an external identity provider.
 #[derive(Clone)]
 pub enum IssuerKeys {
     /// URL of the issuer's public keys (JWKS, RFC 7517), for EdDSA, ES256 and RS256.
@@ -107,7 +107,8 @@ impl ExternalIssuers {
         Self { entries: issuers.iter().map(to_entry).collect(), egress }
     }
 
-    /// Verifies a token of a configured issuer. The account's name is a hash of `iss` and `sub`.
+    /// Verifies a token from one of the configured external issuers. Returns `None` if the token is
+    /// not valid. The name of the token's account is a hash of the `iss` and `sub` claims.
     pub(crate) async fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
         let payload = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let UnverifiedClaims { iss } = serde_json::from_slice(&payload).ok()?;
@@ -122,14 +123,16 @@ impl ExternalIssuers {
             }
             _ => return None,
         };
-        // The algorithm was checked against the key type above, so the token cannot choose a
-        // different kind.
+        // It is safe to use the algorithm from the token's header, because the `match` above
+        // accepts only algorithms that fit the configured type of key.
         let mut validation = Validation::new(header.alg);
         validation.set_issuer(&[&entry.config.issuer]);
         validation.set_audience(&[&entry.config.audience]);
-        // Without this, a claim that is missing or has the wrong type is not checked at all.
+        // Require `iss` and `aud`. Otherwise `jsonwebtoken` would skip the check of a claim that is
+        // missing or has the wrong type.
         validation.set_required_spec_claims(&["iss", "aud"]);
-        // Expiry is checked separately against the node's own clock.
+        // Turn off the expiry check of `jsonwebtoken`. The code below checks the token's expiry
+        // against `now_ms`.
         validation.validate_exp = false;
         let Claims { sub, exp, nbf, iat } =
             jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
@@ -142,8 +145,9 @@ impl ExternalIssuers {
         })
     }
 
-    /// Returns the account name for an external subject. With several issuers, `text` must be the
-    /// issuer, a space and the subject.
+    /// Returns the account name of a user of an external token issuer. `text` is the user's `sub`
+    /// claim. If several issuers are configured, `text` must be the issuer, a space and the `sub`
+    /// claim.
     pub(crate) fn account_for_subject(&self, text: &str) -> Option<String> {
         let mut issuers = self.entries.iter().map(|entry| entry.config.issuer.as_str());
         if let Some((iss, sub)) = text.split_once(' ')
@@ -184,7 +188,7 @@ impl ExternalIssuers {
                 Ok(set) => cache.set = Some(set),
                 Err(_) => tracing::warn!("token issuer returned an invalid JWKS"),
             },
-            // Keep using the cached keys.
+            // If the issuer's keys cannot be fetched, keep using the cached keys.
             Err(error) => tracing::warn!(%error, "failed to fetch token issuer's JWKS"),
         }
         find(&cache)

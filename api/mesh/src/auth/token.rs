@@ -25,7 +25,8 @@ const PKCS8_PREFIX: [u8; 16] =
 pub(crate) struct VerifiedToken {
     /// The name of the account.
     pub(crate) account: String,
-    /// Issue time in seconds since the Unix epoch, or 0 if the token has none.
+    /// Time at which the token was issued, in seconds since the Unix epoch. 0 if the token does not
+    /// contain this time.
     pub(crate) issued_at: u64,
     /// The issuer of the token.
     pub(crate) origin: TokenOrigin,
@@ -36,8 +37,9 @@ pub(crate) struct VerifiedToken {
 pub(crate) enum TokenOrigin {
     /// The token was issued by this cluster.
     Cluster {
-        /// The account's [`last_deletion`](super::revocation::last_deletion) at sign-in. `None` in
-        /// tokens of release 0.2.
+        /// The time of the account's last deletion, as
+        /// [`last_deletion`](super::revocation::last_deletion) returned it when the user signed in.
+        /// `None` in tokens that release 0.2 issued.
         last_deletion: Option<u64>,
     },
     /// A configured external issuer.
@@ -50,7 +52,8 @@ struct Claims {
     aud: String,
     sub: String,
     exp: u64,
-    /// Time of the account's last deletion when the token was issued. Used to detect revocation.
+    /// The time of the account's last deletion, as it was stored when this token was issued. If the
+    /// stored time is different now, the token is revoked.
     last_deletion: Option<u64>,
 }
 
@@ -78,7 +81,8 @@ impl TokenIssuer {
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER_NAME]);
         validation.set_audience(&[ISSUER_NAME]);
-        // Expiry is checked separately against the node's own clock.
+        // Turn off the expiry check of `jsonwebtoken`. `verify` checks the token's expiry against
+        // the time that its caller passes in.
         validation.validate_exp = false;
         Self {
             encoding_key: EncodingKey::from_ed_der(&pkcs8),
@@ -100,12 +104,14 @@ impl TokenIssuer {
             .expect("the signing key is a valid Ed25519 key")
     }
 
-    /// Verifies a token. Returns `None` unless this cluster issued it and it has not expired.
+    /// Verifies an access token. Returns `None` if this cluster did not issue the token or if the
+    /// token has expired.
     pub(crate) fn verify(&self, token: &str, now_ms: u64) -> Option<VerifiedToken> {
         let decoded =
             jsonwebtoken::decode::<Claims>(token, &self.decoding_key, &self.validation).ok()?;
         let Claims { sub, exp, last_deletion, .. } = decoded.claims;
-        // A token that was issued while the clock was ahead must not be valid for that much longer.
+        // `time_until` also rejects an expiry time that is too far in the future. Otherwise a token
+        // that was issued while the clock was wrongly ahead would stay valid for too long.
         let lifetime = std::time::Duration::from_secs(TOKEN_TTL_SECS);
         (time_until(exp.saturating_mul(1000), now_ms, lifetime) > 0).then(|| VerifiedToken {
             account: sub,

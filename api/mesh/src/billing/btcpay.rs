@@ -49,11 +49,11 @@ impl fmt::Debug for BillingConfig {
 pub(super) enum InvoiceStatus {
     /// The payment is confirmed.
     Settled,
-    /// The invoice was not paid in time.
+    /// The invoice expired before it was paid in full.
     Expired,
     /// The payment was never confirmed.
     Invalid,
-    /// The invoice is unpaid or awaits confirmation.
+    /// The customer has not paid the invoice yet, or the payment is not confirmed yet.
     #[serde(other)]
     New,
 }
@@ -108,7 +108,8 @@ impl Invoice {
 /// Error from a request to the BTCPay server.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BtcPayError {
-    /// The response is missing or invalid. The server may have processed the request.
+    /// The BTCPay server did not respond, or its response is invalid. The server may still have
+    /// processed the request.
     #[error("the billing server is unavailable")]
     Unavailable,
     /// The invoice does not exist.

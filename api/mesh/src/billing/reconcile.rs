@@ -11,18 +11,22 @@ use super::{
     rules,
 };
 
-/// Consecutive failures that end a reconciliation round. The server is then probably down, and each
-/// request can take 10 s of the 60 s interval.
+/// Number of consecutive failed requests to the billing server after which polling of orders stops
+/// until the next round. The server is then probably down. Each further request could take 10 s,
+/// and a round starts every 60 s.
 const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 
-/// State that is kept between rounds of order reconciliation.
+/// Periodically polls the billing server for the status of open orders. Holds the state that is
+/// kept from one round of polling to the next.
 #[derive(Debug, Default)]
 pub(crate) struct OrderReconciler {
-    /// Id of the last polled order. The next round starts after it.
+    /// Id of the order that was polled last. The next round of polling starts with the following
+    /// order.
     cursor: String,
-    /// Number of consecutive failed polls.
+    /// Number of orders in a row whose status could not be fetched.
     consecutive_failures: u32,
-    /// Orders that needed an operator's review when they were last polled.
+    /// Ids of the orders that had an irregular payment when they were last polled. An operator must
+    /// review these orders.
     needs_review: BTreeSet<String>,
 }
 
@@ -48,8 +52,8 @@ impl OrderReconciler {
         Ok(self.needs_review.len())
     }
 
-    /// Starts a round. Takes sorted order ids and returns them in polling order, starting after the
-    /// cursor.
+    /// Starts a round of polling the billing server. Takes the sorted ids of the open orders, and
+    /// rotates them so that polling continues after the order that was polled last.
     fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
         self.consecutive_failures = 0;
         self.needs_review.retain(|id| ids.binary_search(id).is_ok());
@@ -58,8 +62,9 @@ impl OrderReconciler {
         ids
     }
 
-    /// Records an order's status, or `None` if the poll failed. Returns `true` if the round should
-    /// continue.
+    /// Records the result of polling one order. `status` is `None` if the request failed. Returns
+    /// `false` if too many requests in a row have failed, so that no more orders are polled in this
+    /// round.
     fn record(&mut self, id: String, status: Option<OrderStatus>) -> bool {
         self.consecutive_failures =
             if status.is_some() { 0 } else { self.consecutive_failures + 1 };
@@ -77,7 +82,8 @@ impl OrderReconciler {
 mod tests {
     use super::*;
 
-    /// Runs one round in which each letter of `ids` is an order. Returns the polled ids.
+    /// Simulates one round of polling orders. Each letter of `ids` is the id of one order. Returns
+    /// the ids of the orders that were polled, joined into one string.
     fn run_round(
         reconciler: &mut OrderReconciler,
         ids: &str,

@@ -41,7 +41,8 @@ fn default_months() -> u32 {
     1
 }
 
-/// The webhook field that identifies the order. The other fields are not trusted.
+/// The body of a webhook request from BTCPay. Only the field that identifies the order is read,
+/// because the other fields are not trusted.
 #[derive(Deserialize)]
 struct WebhookEvent {
     #[serde(default)]
@@ -96,7 +97,8 @@ impl BillingService {
             "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
             "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
             "month_ends": usage.period_end_ms() / 1000,
-            // Reverse the stack, so that the plan that resumes next is listed first.
+            // Suspended plans resume from last to first. Reverse the list, so that the response
+            // starts with the plan that resumes next.
             "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
             "webhooks_off": disabled_webhooks,
             "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
@@ -131,7 +133,8 @@ impl BillingService {
             ));
         };
         let idempotency_key = ctx.idempotency_key(&account_name, &self.cluster.entities)?;
-        // The order id reveals the checkout URL, so it must be unguessable.
+        // The order id must be impossible to guess, because it gives access to the order's checkout
+        // URL.
         let id = hex::encode(
             self.cluster
                 .entities
@@ -173,8 +176,9 @@ impl BillingService {
         Ok(json_response(StatusCode::CREATED, &body))
     }
 
-    /// Returns the order's invoice, creating it if needed. An earlier attempt may have created one
-    /// and lost the response.
+    /// Returns the order's BTCPay invoice, and creates the invoice if none exists. Looks for an
+    /// existing invoice first, because an earlier request may have created one even though its
+    /// response was lost.
     async fn ensure_invoice(
         &self,
         btcpay: &BtcPayClient,
@@ -240,8 +244,8 @@ impl BillingService {
         }
         let event: Option<WebhookEvent> = serde_json::from_slice(&body).ok();
         let id = event.as_ref().and_then(|event| event.metadata["orderId"].as_str());
-        // Ignore the store's unrelated invoices. An error would make BTCPay delay the next webhook
-        // by an hour.
+        // Respond with success even if the invoice does not belong to one of our orders. After an
+        // error response, BTCPay would delay its next webhook by an hour.
         if let Some((id, entity)) = id.and_then(|id| Some((id, order_entity(id)?))) {
             self.sync_order(id, &entity).await?;
         }

@@ -1,24 +1,26 @@
-//! Stored rows of orders.
+//! The stored data of customers' orders for plans.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::plans::Amount;
 
-/// Entity kind of orders. The entity key is the order id: 32 unguessable hexadecimal digits.
+/// Type id of the entities that each store one order for a plan. The key of such an entity is the
+/// order id, which is 32 hexadecimal digits that cannot be guessed.
 pub(crate) const ORDER_KIND: EntityKind = EntityKind(25);
-/// Entity kind of the single list of orders that are still polled.
+/// Type id of the one entity that lists the open orders. The cluster regularly asks the billing
+/// server for the status of these orders.
 pub(super) const OPEN_ORDERS_KIND: EntityKind = EntityKind(26);
 
 /// The order's payment status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum OrderStatus {
-    /// The order is unpaid, or its payment is not confirmed yet.
+    /// The customer has not paid yet, or the payment is not confirmed yet.
     Open,
-    /// The order is paid, and the account has received the plan.
+    /// The order is paid, and the ordered plan was granted to the account.
     Paid,
-    /// The order expired, or its payment was never confirmed.
+    /// The order ended without a payment: it expired, or its payment was never confirmed.
     #[serde(rename = "over")]
     Closed,
     /// The payment was partial, late or did not match the order. An operator must review it.
@@ -45,14 +47,16 @@ pub(crate) struct OrderRow {
     pub(crate) status: OrderStatus,
     /// Whether the customer paid too much and may want a refund.
     pub(crate) is_overpaid: bool,
-    /// Whether the order is in the list of open orders.
+    /// Whether the order is in the list of open orders, whose status is regularly fetched from the
+    /// billing server.
     pub(crate) is_listed: bool,
     /// Creation time in milliseconds since the Unix epoch.
     pub(crate) created_at_ms: u64,
 }
 impl Row for OrderRow {}
 
-/// Message that adds an order to the list of open orders (`true`) or removes it (`false`).
+/// A message from an order to the list of orders whose payment status is polled. `true` adds the
+/// order to the list, and `false` removes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
 impl Row for IsOpen {}
@@ -63,7 +67,7 @@ pub(crate) fn order_entity(id: &str) -> Option<EntityId> {
     is_valid.then(|| EntityId::new(ORDER_KIND, id).expect("hex digits are a valid entity key"))
 }
 
-/// Returns the entity id of the list of open orders.
+/// Returns the id of the entity that lists the open orders, whose payment status is polled.
 pub(super) fn open_orders_entity() -> EntityId {
     EntityId::new(OPEN_ORDERS_KIND, "all").expect("the constant is a valid entity key")
 }

@@ -1,4 +1,4 @@
-//! State transitions of orders.
+//! Rules for how an order for a plan changes its status, such as from open to paid.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::{
 };
 use crate::model::account::{AccountMessage, account_entity};
 
-/// Polling period of an order. BTCPay monitors an invoice for a day, and manual corrections
-/// usually follow soon.
+/// How long after its creation an unpaid order is still checked for a payment. BTCPay monitors an
+/// invoice for a day, and an operator usually makes any manual correction soon after that.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Maximum number of open orders that are polled. Further orders wait until some are paid or
-/// closed.
+/// Maximum number of open orders whose status is fetched from the billing server. Any further
+/// orders are polled only after others are paid or closed.
 const MAX_OPEN_ORDERS: usize = 10_000;
 
 /// Returns the order status that an invoice implies. A settled invoice counts as paid only if its
@@ -28,7 +28,8 @@ pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) ->
     match invoice.status {
         InvoiceStatus::Settled if matches_order => OrderStatus::Paid,
         InvoiceStatus::Settled => OrderStatus::NeedsReview,
-        // A payment arrived, but it was late or had the wrong amount.
+        // The invoice was not settled, but money arrived. The payment was late or had the wrong
+        // amount, so an operator must review it.
         InvoiceStatus::Expired | InvoiceStatus::Invalid if invoice.has_irregular_payment() => {
             OrderStatus::NeedsReview
         }
@@ -37,8 +38,8 @@ pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) ->
     }
 }
 
-/// Combines the statuses of an order's invoices. The precedence is paid, needs review, open,
-/// closed.
+/// Returns one status for an order that may have several invoices. The result is the first of these
+/// statuses that any invoice has: paid, needs review, open, closed.
 pub(super) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> OrderStatus {
     let rank = |status: &OrderStatus| match status {
         OrderStatus::Paid => 3,
@@ -63,7 +64,8 @@ pub(super) fn create_order(
     Ok(order)
 }
 
-/// Stores the order's invoice. If another node stored one first, returns that invoice instead.
+/// Stores `invoice` in the order and returns it. If a concurrent request has already stored an
+/// invoice, keeps and returns that invoice instead.
 pub(super) fn attach_invoice(
     txn: &mut Transaction<'_>,
     invoice: &(String, String),
@@ -76,8 +78,8 @@ pub(super) fn attach_invoice(
     Ok(Some(invoice.clone()))
 }
 
-/// Applies the status observed in the order's invoices. A payment grants the plan once, and a
-/// reversed payment revokes it.
+/// Updates the order to the status that its invoices show. When the order becomes paid, its plan is
+/// granted to the account once. If the payment is later reversed, the plan is revoked.
 pub(super) fn update_status(
     txn: &mut Transaction<'_>,
     (observed, is_overpaid): (OrderStatus, bool),
@@ -86,7 +88,8 @@ pub(super) fn update_status(
     let is_old =
         txn.now()?.saturating_sub(order.created_at_ms) > ORDER_TRACKING_PERIOD.as_millis() as u64;
     let status = match observed {
-        // A paid order stays paid even if the server no longer has its invoice.
+        // A paid order stays paid even if the billing server has lost the order's invoice, which
+        // makes the order look open.
         OrderStatus::Open if order.status == OrderStatus::Paid => OrderStatus::Paid,
         OrderStatus::Open if is_old => OrderStatus::Closed,
         observed => observed,
@@ -99,7 +102,8 @@ pub(super) fn update_status(
     if let Some(notification) = notification {
         txn.send_to_entity(&account_entity(&order.account), &notification);
     }
-    // Keep tracking the order while a late payment or a refund request is possible.
+    // Keep the order in the list of open orders while the customer may still pay late or ask for a
+    // refund.
     let is_listed = match status {
         OrderStatus::Open | OrderStatus::NeedsReview => true,
         OrderStatus::Closed => !is_old,

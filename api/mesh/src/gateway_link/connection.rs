@@ -1,6 +1,7 @@
-//! Connects an MQTT session to the cluster and sends the gateway its queued jobs.
+//! Connects a gateway's MQTT session to the cluster, and sends the gateway the messages that are
+//! queued for it to transmit.
 //!
-//! Received packets are handled in the `uplink` module.
+//! The `uplink` module handles the packets that the gateway receives from other radios.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +30,8 @@ use crate::{
     service_node::ServiceNode,
 };
 
-/// Delay before retrying a failed read of the transmit schedule.
+/// Delay before trying again after the gateway's queued messages could not be read from the
+/// cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// State of a gateway that is connected over MQTT.
@@ -47,7 +49,7 @@ pub(super) struct ConnectedGateway {
     job_watch: AsyncMutex<JobWatch>,
 }
 
-/// Counts a gateway in the connected-gateways gauge until dropped.
+/// A guard that adds 1 to the metric of connected gateways, and subtracts 1 when it is dropped.
 struct GaugeGuard;
 
 impl GaugeGuard {
@@ -63,7 +65,8 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// Watch on the gateway's rows, held by the task that waits for the next downlink.
+/// Detects changes to the gateway's stored data, such as a newly queued message. Used by the task
+/// that waits for the next packet to send to the gateway.
 struct JobWatch {
     watch: EntityWatch,
     is_stale: bool,
@@ -102,7 +105,8 @@ impl GatewayLink for ConnectedGateway {
             let mut job_watch = self.job_watch.lock().await;
             loop {
                 if job_watch.is_stale {
-                    // Box the future so that an idle connection does not reserve memory for it.
+                    // Put the future of `reload_schedule` on the heap, so that it uses memory only
+                    // while it runs and not in every idle connection.
                     match Box::pin(self.reload_schedule()).await {
                         Ok(()) => job_watch.is_stale = false,
                         Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,
@@ -196,7 +200,8 @@ impl ConnectedGateway {
         }
     }
 
-    /// Reloads the gateway's transmit schedule from the cluster.
+    /// Reads from the cluster which messages the gateway should transmit next, and passes them to
+    /// the scheduler.
     async fn reload_schedule(&self) -> Result<(), ClusterError> {
         let deadline = self.cluster.deadline();
         let mut schedule = self

@@ -1,4 +1,5 @@
-//! Schedules packets for a connected gateway, based on its jobs, subscriptions and airtime budget.
+//! Decides which packet a connected gateway transmits next. The decision depends on the gateway's
+//! queued messages, its MQTT subscriptions and its remaining transmit time for the hour.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,19 +25,23 @@ use crate::{
     packets,
 };
 
-/// Maximum unacknowledged envelopes per gateway. The radio silently drops packets beyond its queue
-/// of 16, and each message causes 2 more acknowledgment packets.
+/// Maximum number of packets that were sent to a gateway and that it has not acknowledged yet. The
+/// gateway's transmit queue holds 16 packets and silently drops any more. Each message also causes
+/// 2 acknowledgment packets.
 const MAX_IN_FLIGHT: usize = 4;
-/// Maximum number of queued acknowledgments. If one is dropped, the radio resends its message.
+/// Maximum number of acknowledgments for radios that wait for one gateway to transmit them. Further
+/// acknowledgments are dropped, and the radio then sends its message again.
 const MAX_QUEUED_ACKS: usize = 16;
-/// Minimum time between two packets sent to a gateway.
+/// Minimum time between two packets that the relay gives to the same gateway to transmit.
 const MIN_PACKET_INTERVAL: Duration = Duration::from_secs(2);
 /// Payload size of an acknowledgment packet.
 const ACK_BYTES: usize = 13;
-/// Bytes added to a plaintext message when the gateway's radio encrypts it.
+/// Number of bytes by which a text grows when the gateway encrypts it for transmission. Used to
+/// estimate the transmit time of a plaintext message.
 const TEXT_OVERHEAD_BYTES: usize = 20;
 
-/// The purpose of an envelope sent to a gateway.
+/// What a packet for a gateway contains: a queued message (`Job`), a sender's name and public key
+/// (`Announcement`), or an acknowledgment for a radio (`Ack`).
 pub(super) enum DownlinkKind {
     Job(Bytes),
     Announcement(u32),
@@ -55,20 +60,24 @@ pub(super) enum SchedulerAction {
 pub(super) struct DownlinkScheduler {
     schedule: TransmitSchedule,
     filters: TopicFilters,
-    /// Row keys of the jobs that were sent to the gateway but are not completed yet.
+    /// Row keys of the queued messages that were passed to the gateway and are not yet recorded as
+    /// transmitted.
     dispatched_jobs: BTreeSet<Bytes>,
     acks: VecDeque<Envelope>,
-    /// A pending announcement of the service node. It is sent before the first web user's message.
+    /// The name and public key of the relay's own mesh node, if the gateway still has to broadcast
+    /// them. The broadcast is sent before the first encrypted message from a web user.
     service_sender: Option<Box<SenderInfo>>,
-    /// Purpose and airtime of each unacknowledged downlink, by id.
+    /// The packets that were sent to the gateway and are not acknowledged yet, by id. Each value is
+    /// the kind of packet and its estimated transmit time.
     in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
     last_id: u64,
-    /// Earliest time at which the next packet may be sent.
+    /// Earliest time at which the next packet may be passed to the gateway for transmission.
     next_send_at: Option<Instant>,
 }
 
 impl DownlinkScheduler {
-    /// Creates a scheduler for a gateway that logged in with `password_hash`.
+    /// Creates the packet scheduler for a newly connected gateway. `password_hash` is the hash of
+    /// the password that the gateway logged in with, if any.
     pub(super) fn new(password_hash: Option<PasswordHash>) -> Self {
         Self {
             schedule: TransmitSchedule { password_hash, ..TransmitSchedule::default() },
@@ -86,14 +95,16 @@ impl DownlinkScheduler {
         self.filters = filters;
     }
 
-    /// Queues an acknowledgment, or drops it if the queue is full.
+    /// Queues an acknowledgment for the gateway to transmit to a radio. Drops the acknowledgment if
+    /// too many are already waiting.
     pub(super) fn enqueue_ack(&mut self, ack: Envelope) {
         if self.acks.len() < MAX_QUEUED_ACKS {
             self.acks.push_back(ack);
         }
     }
 
-    /// Returns the node numbers of announcements that the gateway has not acknowledged yet.
+    /// Returns the node numbers of the senders whose name and public key were passed to the gateway
+    /// for broadcast, but not yet acknowledged by the gateway.
     pub(super) fn pending_announcements(&self) -> Vec<u32> {
         let number = |(kind, _): &(DownlinkKind, Duration)| match kind {
             DownlinkKind::Announcement(number) => Some(*number),
@@ -102,12 +113,14 @@ impl DownlinkScheduler {
         self.in_flight.values().filter_map(number).collect()
     }
 
-    /// Returns `true` if an announcement of the service node is pending.
+    /// Returns `true` if the name and public key of the relay's own mesh node are waiting to be
+    /// broadcast by this gateway.
     pub(super) fn has_service_announcement(&self) -> bool {
         self.service_sender.is_some()
     }
 
-    /// Replaces the transmit schedule after the gateway's rows have changed.
+    /// Replaces the list of messages that the gateway should transmit next. Called after the
+    /// gateway's stored data has changed.
     pub(super) fn set_schedule(
         &mut self,
         schedule: TransmitSchedule,
@@ -119,13 +132,15 @@ impl DownlinkScheduler {
         self.service_sender = self.service_sender.take().or(service_sender.map(Box::new));
     }
 
-    /// Removes a downlink that the gateway acknowledged, and returns its purpose and airtime.
+    /// Records that the gateway acknowledged the packet with this `id`. Returns the kind of packet
+    /// and its estimated transmit time.
     pub(super) fn complete(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
         self.in_flight.remove(&id)
     }
 
-    /// Finishes a dispatched job. If its completion was not recorded, the job is sent again and
-    /// radios deduplicate it by packet id.
+    /// Marks a queued message as no longer in progress at the gateway. If `is_recorded` is `false`,
+    /// the cluster failed to store the transmission, so the message is sent again. Radios recognize
+    /// the duplicate by its packet id.
     pub(super) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
         self.dispatched_jobs.remove(key);
         if is_recorded {
@@ -147,8 +162,8 @@ impl DownlinkScheduler {
         let model = AirtimeModel::new(self.filters.root(), channel.name());
         let airtime_log = &self.schedule.airtime_log;
         let available_at_ms = airtime_log.available_at_ms(now_ms, model.budget);
-        // Delayed acknowledgments are useless, so they may exceed the budget up to the full duty
-        // cycle.
+        // The airtime budget is half of the legal limit on transmit time. Acknowledgments may use
+        // the full legal limit, because a delayed acknowledgment is useless.
         let is_over_duty_cycle = airtime_log.available_at_ms(now_ms, 2 * model.budget).is_some();
         if !accepts_encrypted || is_over_duty_cycle || self.schedule.is_paused {
             self.acks.clear();
@@ -173,7 +188,8 @@ impl DownlinkScheduler {
         };
         let mut airtime = model.time_on_air(packet.on_air_bytes);
         if let DownlinkKind::Job(_) = kind {
-            // The gateway also relays the acknowledgment of this message.
+            // Add the transmit time of one acknowledgment, because the gateway also forwards the
+            // acknowledgment of this message.
             airtime += model.time_on_air(ACK_BYTES);
         }
         histogram!(AIRTIME_SECONDS).record(airtime);
@@ -184,8 +200,9 @@ impl DownlinkScheduler {
         SchedulerAction::Send(Downlink { id: self.last_id, topic, payload, needs_ack: true })
     }
 
-    /// Returns the first job that the gateway's subscriptions allow. A gateway whose channel has
-    /// downlink disabled can still send plaintext jobs.
+    /// Returns the first queued message that the gateway can receive with its current MQTT
+    /// subscriptions. A gateway that accepts no encrypted packets from MQTT may still accept
+    /// plaintext messages.
     fn next_job(&self, accepts_encrypted: bool) -> Option<(Bytes, TransmitJob)> {
         let accepts_text = self.filters.accepts_text();
         let accepts = |job: &TransmitJob| {
@@ -196,8 +213,9 @@ impl DownlinkScheduler {
         jobs.find(|(_, job)| self.schedule.can_transmit(job) && accepts(job)).cloned()
     }
 
-    /// Returns the next packet for a job. If the mesh does not know the sender yet, an announcement
-    /// goes first.
+    /// Returns the next packet to transmit for a queued message. If radios do not know the sender
+    /// of an encrypted message yet, returns a broadcast of the sender's name and public key
+    /// instead. The message follows in a later call.
     fn start_job(
         &mut self,
         key: Bytes,
@@ -232,7 +250,8 @@ impl DownlinkScheduler {
     }
 }
 
-/// An MQTT message for a gateway, with the size of its radio payload after the header.
+/// An MQTT message that asks a gateway to transmit a packet. Also holds the size of the radio
+/// packet without its header, for estimating the transmit time.
 struct OutboundPacket {
     topic: String,
     payload: Bytes,
@@ -269,7 +288,7 @@ mod tests {
         Channel::new("LongFast", &[1]).unwrap()
     }
 
-    /// Returns a job from a web user who is already announced.
+    /// Returns a queued message with `content` from web user 7, together with its row key.
     fn job(content: PacketContent) -> (Bytes, TransmitJob) {
         let sender =
             SenderInfo { number: 7, key: [1; 32], name: "Alice [web]".into(), announcement_id: 1 };
@@ -288,7 +307,8 @@ mod tests {
         )
     }
 
-    /// Returns a scheduler with the given subscriptions, one encrypted job and one plaintext job.
+    /// Returns a scheduler for a gateway that subscribes to `filters`. One encrypted and one
+    /// plaintext message are queued for the gateway.
     fn scheduler_with(filters: &[&str]) -> DownlinkScheduler {
         let jobs = vec![
             job(PacketContent::encrypted(5, vec![7; 84])),
@@ -309,13 +329,14 @@ mod tests {
         scheduler
     }
 
-    /// Returns an acknowledgment of a radio's message.
+    /// Returns a packet in which a web user acknowledges a message from a radio.
     fn ack_envelope() -> Envelope {
         let outgoing = PacketBuilder::new(NodeNum(7), NodeNum(8), 9);
         outgoing.channel_envelope(&channel(), &Data::ack(3), NodeNum(7))
     }
 
-    /// Acknowledges every downlink until the scheduler is idle, and returns their topics.
+    /// Takes packets from the scheduler, and acknowledges each, until no packet is left. Returns
+    /// the MQTT topics of the packets.
     fn drain_topics(scheduler: &mut DownlinkScheduler) -> Vec<String> {
         let (mut topics, mut now) = (Vec::new(), Instant::now());
         loop {
@@ -337,7 +358,8 @@ mod tests {
         for (filters, expected) in [
             (&["msh/2/e/#", "mesh/outbound/+"][..], &[ack, encrypted, text][..]),
             (&["msh/2/e/PKI/+", "msh/2/e/LongFast/+"], &[ack, encrypted]),
-            // The gateway's primary channel has downlink disabled.
+            // This gateway does not subscribe to the primary channel, `LongFast`. It therefore
+            // receives only the plaintext message.
             (&["msh/2/e/PKI/+", "msh/2/e/Other/+", "mesh/outbound/+"], &[text]),
             (&["mesh/outbound/+"], &[text]),
         ] {
@@ -370,8 +392,8 @@ mod tests {
         );
     }
 
-    /// The budget is 180 s, half of Europe's duty cycle. A 100-byte packet and its acknowledgment
-    /// take 1.5 s.
+    /// The gateway may transmit for 180 s per hour, which is half of the legal limit in Europe.
+    /// Each 100-byte test packet and its acknowledgment use 1.5 s of that time.
     #[test]
     fn backlog_stays_within_hourly_airtime_budget() {
         let (mut world, entity, start) = (TestWorld::default(), gateway_entity(9), Instant::now());

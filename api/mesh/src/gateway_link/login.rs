@@ -60,7 +60,8 @@ impl GatewayAuthenticator {
         presented_hash: PasswordHash,
         client_addr: ClientAddr,
     ) -> Result<(), LoginError> {
-        // Phones stop retrying after a login error, so the limit is reported as unavailability.
+        // When too many logins have failed, report that the server is unavailable. A "wrong
+        // password" error would make phones stop retrying.
         let check_limit = || {
             if self.login_limiter.allows(client_addr, number, Instant::now()) {
                 return Ok(());
@@ -72,9 +73,11 @@ impl GatewayAuthenticator {
         let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
         let stored_hash = self.cluster.read(&gateway_entity(number), read).await;
         let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
-        // Check again, because concurrent guesses can all pass the first check.
+        // Check the limit on failed logins again after the read. Many concurrent password guesses
+        // can pass the first check before any of them is counted.
         check_limit()?;
-        // Both are hashes, so the time that the comparison takes reveals nothing.
+        // This comparison does not need constant time. It compares two hashes, so its duration
+        // reveals nothing about the password.
         if stored_hash != Some(presented_hash) {
             counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
             return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));

@@ -1,9 +1,12 @@
 //! Rate limit for failed MQTT logins.
 //!
-//! Failures are counted per client address, never per gateway: otherwise anyone could lock a
-//! gateway out by guessing its password. An address over the limit is rejected before its password
-//! is checked. A gateway that logs in from the same address as last time also has an allowance of
-//! its own, so another host behind the same NAT cannot lock it out by trying other ids.
+//! Failures are counted per client address. With a shared limit per gateway, anyone could lock a
+//! gateway out by sending wrong passwords for it. A login from an address that is over the limit is
+//! rejected before the password is checked.
+//!
+//! There is one exception. A gateway that logs in from the same address as last time has an
+//! additional limit of its own. Another host behind the same NAT therefore cannot lock the gateway
+//! out by failing logins with other ids.
 
 use std::collections::HashMap;
 
@@ -13,17 +16,20 @@ use tokio::time::Instant;
 
 use crate::mqtt::LoginError;
 
-/// Rate limit cost of a failed login. An address may fail 20 times in a burst and then once
-/// every 3 s, which is enough for several misconfigured radios that retry every 30 s.
+/// Number of rate limiter tokens that one failed login uses. With this value, an address may fail
+/// 20 times in a burst, and then once every 3 s. That is enough for several misconfigured radios
+/// that each retry every 30 s.
 const FAILURE_COST: u32 = 3;
 const FAILURE_RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };
 
-/// Counts the failed logins at one node.
+/// Limits the rate of failed gateway logins on one cluster node.
 pub(super) struct LoginLimiter {
     by_address: RateLimiter<ClientAddr>,
-    /// Failures of each gateway from the address of its last login.
+    /// Counts failed logins per gateway. A failure is counted here only if it comes from the
+    /// address of that gateway's last successful login.
     by_gateway: RateLimiter<u32>,
-    /// The address of each gateway's last login. Bounded by the passwords that operators issue.
+    /// The client address of each gateway's last successful login. The map cannot grow without
+    /// limit, because only gateways with a password from an operator can get an entry.
     last_logins: Mutex<HashMap<u32, ClientAddr>>,
 }
 
@@ -36,7 +42,8 @@ impl LoginLimiter {
         }
     }
 
-    /// Returns whether this address may try to log in as this gateway.
+    /// Returns `true` if the rate limit on failed logins lets `client_addr` try to log in as
+    /// `gateway`.
     pub(super) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
         self.by_address.would_allow(
             &client_addr,
@@ -69,7 +76,7 @@ impl LoginLimiter {
         }
     }
 
-    /// Records a correct password.
+    /// Records that `gateway` logged in from `client_addr` with the correct password.
     pub(super) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
         self.last_logins.lock().insert(gateway, client_addr);
     }

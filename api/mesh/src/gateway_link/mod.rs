@@ -1,9 +1,10 @@
-//! The link between a gateway's MQTT session and the cluster.
+//! Connects a gateway's MQTT session to the data that the cluster stores. A gateway is a radio with
+//! Internet access.
 //!
-//! - `login`: authenticates the gateway, subject to `login_limiter`.
+//! - `login`: authenticates the gateway. `login_limiter` limits the rate of failed logins.
 //! - `connection`: holds the state of a connected gateway.
-//! - `uplink`: applies the packets that the gateway receives.
-//! - `downlink`: schedules the packets that the gateway transmits.
+//! - `uplink`: processes the packets that the gateway receives from other radios.
+//! - `downlink`: schedules the packets that the gateway transmits to other radios.
 
 mod connection;
 mod downlink;

@@ -1,4 +1,5 @@
-//! Applies packets received from a gateway to node and account entities.
+//! Processes the packets that a gateway receives from radios, and updates the stored data of the
+//! radios and accounts involved.
 
 use std::{
     collections::BTreeMap,
@@ -35,12 +36,15 @@ use crate::{
     service_node::ServiceNode,
 };
 
-/// Minimum time between two stored sightings of the same radio by one gateway.
+/// How long a gateway's connection remembers that it received a packet from a radio. During this
+/// time, ordinary packets from that radio do not cause the reception to be stored again.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of entries in the cache of recently heard radios.
+/// Maximum number of radios in the cache of radios from which one gateway recently received a
+/// packet.
 const MAX_RECENT_RADIOS: usize = 512;
 
-/// Cache of recently heard nodes. The identity is `None` for a node that is not a radio.
+/// Cache of the mesh nodes from which the gateway recently received a packet. The cached identity
+/// is `None` if the node number belongs to an account instead of a radio.
 #[derive(Default)]
 struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
 
@@ -68,15 +72,16 @@ impl RecentRadios {
 
 /// Processes the packets and plaintext messages that one connected gateway receives.
 pub(super) struct UplinkHandler {
-    /// Node number of the gateway.
+    /// Mesh node number of the gateway whose packets this handler processes.
     number: u32,
     cluster: Arc<ClusterClient>,
     plans: Arc<PlanCatalog>,
     push: Arc<PushNotifier>,
     service_node: Arc<ServiceNode>,
-    /// Whether the gateway can send plaintext messages from its own node.
+    /// Whether the gateway can send web users' plaintext messages, with the gateway itself as the
+    /// sender.
     supports_text: AtomicBool,
-    /// Whether the gateway has ever reported the delivery status of a plaintext message.
+    /// Whether the gateway has sent a delivery report for any plaintext message on this connection.
     reports_status: AtomicBool,
     recent_radios: RecentRadios,
 }
@@ -101,17 +106,18 @@ impl UplinkHandler {
         }
     }
 
-    /// Records whether the gateway can send plaintext messages from its own node.
+    /// Records whether the gateway can send web users' plaintext messages, with the gateway itself
+    /// as the sender.
     pub(super) fn set_supports_text(&self, supports_text: bool) {
         if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
-            // Plaintext support is stored with each sighting of a radio, so the cached sightings
-            // are now stale.
+            // Each radio's stored data says whether this gateway supports plaintext. Clear the
+            // cache of recent radios, so that the next packet from each radio updates that data.
             self.recent_radios.clear();
         }
     }
 
-    /// Processes a received packet. Returns a packet id for the acknowledgment, if one should be
-    /// sent.
+    /// Processes a packet that the gateway received from a radio. If the packet should be
+    /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
         let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
         let entities = &self.cluster.entities;
@@ -121,12 +127,14 @@ impl UplinkHandler {
             UplinkPayload::NodeInfo(user) => Some(user.clone()),
             _ => None,
         };
-        // The neighbor limit also bounds how many fake radios an attacker can create.
+        // Ignore a new radio if the gateway's list of nearby radios is full. This also limits how
+        // many fake radios an attacker can create.
         let can_list = |txn: &mut Transaction<'_>| rules::can_list_neighbor(txn, from);
         if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
             return Ok(None);
         }
-        // A gateway cannot send plaintext to itself.
+        // If the packet is from the gateway itself, do not record plaintext support, because a
+        // gateway cannot send a plaintext message to itself.
         let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
@@ -145,8 +153,8 @@ impl UplinkHandler {
             }
         };
         let Some(RadioIdentity { key }) = radio else { return Ok(None) };
-        // A radio's first key is pinned, so the neighbor list ignores node info with a different
-        // key.
+        // Update the gateway's list of nearby radios only if the announced public key equals the
+        // stored key. The first key that a radio announces is never replaced.
         if let Some(user) = user.filter(|user| user.key == key) {
             let last_heard_ms = self.cluster.now_ms();
             let hops = rx.hops;
@@ -183,7 +191,8 @@ impl UplinkHandler {
         Ok(ack_id.filter(|_| wants_ack))
     }
 
-    /// Allocates the packet id with which the account `owner` acknowledges a radio's packet.
+    /// Allocates a packet id from the account `owner`. The id is used for the packet that
+    /// acknowledges a radio's packet on behalf of that account.
     async fn allocate_ack_id(
         &self,
         owner: &str,
@@ -195,7 +204,8 @@ impl UplinkHandler {
         Ok(entities.transact(&entity, idempotency_key, deadline, allocate).await?.first().copied())
     }
 
-    /// Handles an encrypted message to a web user or to the service node.
+    /// Handles an end-to-end encrypted message from a radio. The recipient is a web user, or the
+    /// relay's own mesh node that receives STOP and START commands.
     async fn on_encrypted_message(
         &self,
         to: u32,
@@ -229,8 +239,8 @@ impl UplinkHandler {
         Ok(received.ack_id)
     }
 
-    /// Handles a plaintext message addressed to the gateway. It is either a command for the relay
-    /// or a reply to the last web user who wrote.
+    /// Handles a plaintext message that a radio sent to the gateway. The message is either a STOP
+    /// or START command, or a reply to the web user who last sent plaintext to that radio.
     pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
@@ -252,8 +262,8 @@ impl UplinkHandler {
         let (entity, idempotency_key) = (node_entity(from), entities.new_idempotency_key());
         let (is_known, reply_target) =
             entities.transact(&entity, idempotency_key, self.cluster.deadline(), lookup).await?;
-        // Some bridges report only text messages. Register the radio without a name, so that users
-        // who know its id can reach it.
+        // Some bridges report only text messages, and never a radio's name. Register an unknown
+        // radio without a name, so that web users who know its id can send to it.
         let payload = if is_known {
             UplinkPayload::Other
         } else {
@@ -261,7 +271,8 @@ impl UplinkHandler {
         };
         let (to, packet_id) = (self.number, content.packet_id);
         self.on_uplink(Uplink { from, to, packet_id, wants_ack: false, rx, payload }).await?;
-        // Without an earlier plaintext delivery through this gateway, the text cannot be a reply.
+        // Ignore the text if no web user's plaintext message has reached this radio through this
+        // gateway. In that case the text cannot be a reply.
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
             return Ok(());
         };
@@ -276,7 +287,7 @@ impl UplinkHandler {
         Ok(())
     }
 
-    /// Handles the gateway's delivery report for a plaintext message.
+    /// Handles the gateway's report on whether a plaintext message reached the target radio.
     pub(super) async fn on_text_status(
         &self,
         status: &plaintext::TextStatus,

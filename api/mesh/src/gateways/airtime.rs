@@ -9,7 +9,7 @@ use heliograph_cluster_api::entities::time_until;
 use crate::model::gateway::AirtimeLog;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// Width of the time buckets in which airtime is recorded.
+/// Length of the intervals (buckets) over which a gateway's transmit time is summed.
 const BUCKET_MS: u64 = 5 * 60 * 1000;
 /// Size of the unencrypted header of each packet.
 const HEADER_BYTES: usize = 16;
@@ -22,7 +22,8 @@ const SLOW_SYMBOL_US: usize = 16_000;
 #[derive(Clone, Copy)]
 struct ModemParams(usize, usize, usize);
 
-/// A gateway's modem settings and airtime budget, inferred from its MQTT topics.
+/// Estimates how long a gateway needs to transmit a packet, and how long it may transmit per hour.
+/// The gateway's region and modem settings are inferred from its MQTT topics.
 #[derive(Clone, Copy)]
 pub(crate) struct AirtimeModel {
     modem: ModemParams,
@@ -101,14 +102,16 @@ impl AirtimeLog {
         Duration::from_millis(self.active_buckets(now_ms).map(|(_, ms)| ms).sum())
     }
 
-    /// Returns the unexpired buckets as (expiry time, airtime), both in milliseconds.
+    /// Returns the recorded transmit time that still counts toward the hourly limit, with one item
+    /// per recording interval. Each item is (time at which it stops counting, transmit time), both
+    /// in milliseconds.
     fn active_buckets(&self, now_ms: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> {
         let buckets = self.0.iter().map(|(bucket, ms)| (bucket_expiry_ms(*bucket), u64::from(*ms)));
         buckets.filter(move |(expires_at_ms, _)| is_in_window(*expires_at_ms, now_ms))
     }
 
-    /// Returns when airtime becomes available again, in milliseconds since the Unix epoch. Returns
-    /// `None` if `budget` is not exhausted.
+    /// If the gateway has used its hourly `budget` of transmit time, returns when it may transmit
+    /// again, in milliseconds since the Unix epoch. Returns `None` if some budget is left.
     pub(crate) fn available_at_ms(&self, now_ms: u64, budget: Duration) -> Option<u64> {
         let mut remaining_ms = budget.as_millis() as u64;
         self.active_buckets(now_ms).rev().find_map(|(expires_at_ms, ms)| {
@@ -118,12 +121,15 @@ impl AirtimeLog {
     }
 }
 
-/// Returns the time at which the bucket leaves the one-hour window.
+/// Returns when the transmit time recorded in the interval with index `bucket` stops counting
+/// toward the hourly limit.
 fn bucket_expiry_ms(bucket: u64) -> u64 {
     (bucket + 1) * BUCKET_MS + HOUR_MS
 }
 
-/// Returns whether airtime still counts. Airtime recorded under a clock that was ahead does not.
+/// Returns `true` if transmit time that expires at `expires_at_ms` still counts toward the hourly
+/// limit. Returns `false` if that time is too far in the future, which means that the clock was
+/// wrong when it was recorded.
 fn is_in_window(expires_at_ms: u64, now_ms: u64) -> bool {
     time_until(expires_at_ms, now_ms, Duration::from_millis(BUCKET_MS + HOUR_MS)) > 0
 }

@@ -1,5 +1,5 @@
-//! Gateways (radios connected to the Internet), their transmit queues and the radios that they
-//! hear.
+//! Gateways, which are radios connected to the Internet. Covers the messages that each gateway has
+//! to transmit and the radios in its range.
 
 pub(crate) mod airtime;
 mod routes;

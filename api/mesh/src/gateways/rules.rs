@@ -1,4 +1,5 @@
-//! State transitions of gateways: job queues, announcements and neighbor lists.
+//! Updates to a gateway's stored data: its queue of messages to transmit (jobs), the web users
+//! whose keys it has broadcast (announcements), and the radios in its range (neighbors).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,36 +18,46 @@ use crate::model::{
     node_set::parse_hex_number,
 };
 
-/// Maximum jobs per gateway, which is a few hours of airtime. Encrypted and plaintext jobs each
-/// have this limit, because a gateway may accept only one kind. A job that does not fit is later
-/// offered to another gateway.
+/// Maximum number of messages queued at one gateway. Transmitting this many takes a few hours. The
+/// limit applies separately to encrypted and to plaintext messages, because a gateway may accept
+/// only one kind. A message that does not fit is later passed to another gateway.
 const MAX_JOBS: usize = 300;
-/// Number of encrypted jobs, and of plaintext jobs, loaded into a transmit schedule.
+/// Maximum number of queued messages that are loaded at once to decide what a gateway transmits
+/// next. The limit applies separately to encrypted and to plaintext messages.
 const JOB_LOOKAHEAD: usize = 16;
-/// Maximum radios listed per gateway. Radios themselves remember 80 to 250 nodes.
+/// Maximum number of radios in a gateway's list of the radios in its range. For comparison, a radio
+/// itself remembers 80 to 250 other radios.
 const MAX_NEIGHBORS: usize = 500;
-/// Time that a radio stays listed after it was last heard.
+/// How long a radio stays in a gateway's list of nearby radios after the gateway last received its
+/// name and key.
 const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// Time for which radios are assumed to remember an announced web user.
+/// How long radios are assumed to remember a web user's name and public key after a gateway has
+/// broadcast them.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum web users that send through one gateway at a time. Radios remember only 80 to 250 nodes,
-/// and most of those should be real radios.
+/// Maximum number of web users who can send through one gateway in the same period. Each web user
+/// takes an entry in the node database of every radio. That database has only 80 to 250 entries,
+/// and most should remain available for real radios.
 pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
-/// Time a web user counts as an active sender after their last message through the gateway.
+/// How long a web user still counts toward a gateway's limit on senders after sending a message
+/// through that gateway.
 const ACTIVE_SENDER_TTL: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of entries in the gateway list.
 const MAX_GATEWAYS: usize = 1_000;
 
-/// A gateway's next jobs and the state needed to schedule them.
+/// The queued messages that a gateway should transmit next, and the data needed to decide when it
+/// may transmit them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransmitSchedule {
-    /// Jobs with their row keys, in transmission order.
+    /// The next queued messages with their row keys, in the order in which the gateway should
+    /// transmit them.
     pub(crate) jobs: Vec<(Bytes, TransmitJob)>,
-    /// Node numbers of the web users who are already announced.
+    /// Node numbers of the web users whose name and public key the gateway has already broadcast.
     pub(crate) announced: Vec<u32>,
-    /// Number of web users who sent through the gateway in the last hour.
+    /// Number of web users who count toward the gateway's limit on senders, because they sent
+    /// through it in the last hour.
     pub(crate) active_senders: usize,
-    /// Hash of the gateway's current password.
+    /// Hash of the password that is currently valid for the gateway's MQTT login, or `None` if it
+    /// has no password.
     pub(crate) password_hash: Option<PasswordHash>,
     /// The gateway's recent airtime.
     pub(crate) airtime_log: AirtimeLog,
@@ -55,8 +66,12 @@ pub(crate) struct TransmitSchedule {
 }
 
 impl TransmitSchedule {
-    /// Returns `true` if the job is plaintext, its sender is already announced, or the limit on
-    /// active senders is not reached.
+    /// Returns `true` if the gateway's limit on the number of senders allows this message. That is
+    /// the case if any of these is true:
+    ///
+    /// - The message is plaintext.
+    /// - The gateway has already broadcast the sender's name and key.
+    /// - The gateway has fewer active senders than the limit.
     pub(crate) fn can_transmit(&self, job: &TransmitJob) -> bool {
         let is_known = self.announced.contains(&job.sender.number);
         self.active_senders < MAX_ACTIVE_SENDERS || is_known || !job.content.is_encrypted
@@ -80,19 +95,21 @@ pub(crate) fn set_password(
 /// Summary of a gateway's state for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GatewayStatus {
-    /// Number of queued messages.
+    /// Number of messages that wait for the gateway to transmit them.
     pub(crate) queued: usize,
-    /// Enqueue time of the oldest job, in milliseconds since the Unix epoch.
+    /// Time at which the oldest waiting message was queued at the gateway, in milliseconds since
+    /// the Unix epoch.
     pub(crate) oldest_queued_ms: Option<u64>,
-    /// Number of radios that the gateway hears.
+    /// Number of radios that are known to be in range of the gateway.
     pub(crate) neighbors: usize,
-    /// Airtime used in the last hour.
+    /// Total time that the gateway spent transmitting the relay's packets in the last hour.
     pub(crate) airtime: Duration,
-    /// Whether an operator has paused the gateway.
+    /// Whether an operator has paused the gateway's transmissions.
     pub(crate) is_paused: bool,
 }
 
-/// Reads the gateway's queue length, neighbor count, airtime and pause state.
+/// Reads a summary of the gateway for operators: its queued messages, the number of radios in
+/// range, its recent transmit time and whether it is paused.
 pub(crate) fn read_status(txn: &mut Transaction<'_>) -> Result<GatewayStatus, TxnError> {
     let jobs = list_jobs(txn)?;
     let oldest_queued_ms = jobs.first().and_then(|(key, _)| job_queued_at_ms(key));
@@ -103,12 +120,13 @@ pub(crate) fn read_status(txn: &mut Transaction<'_>) -> Result<GatewayStatus, Tx
     Ok(GatewayStatus { queued: jobs.len(), oldest_queued_ms, neighbors, airtime, is_paused })
 }
 
-/// Returns all queued jobs, oldest first.
+/// Returns all messages that wait for the gateway to transmit them, oldest first.
 fn list_jobs(txn: &mut Transaction<'_>) -> Result<Vec<(Bytes, TransmitJob)>, TxnError> {
     txn.scan("j/", "j0", 2 * MAX_JOBS)
 }
 
-/// Returns the enqueue time encoded in a job's row key.
+/// Returns the time at which a message was queued at the gateway, which is encoded in the message's
+/// row key.
 pub(crate) fn job_queued_at_ms(key: &[u8]) -> Option<u64> {
     u64::from_str_radix(str::from_utf8(key.get(2..18)?).ok()?, 16).ok()
 }
@@ -122,7 +140,8 @@ pub(crate) fn set_paused(txn: &mut Transaction<'_>, is_paused: bool) -> Result<(
     Ok(())
 }
 
-/// Reads the gateway's transmit schedule.
+/// Reads the queued messages that the gateway should transmit next, and the data needed to decide
+/// when it may transmit them.
 pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedule, TxnError> {
     let now = txn.now()?;
     let is_unexpired = |at_ms: u64| now.saturating_sub(at_ms) < ANNOUNCEMENT_TTL.as_millis() as u64;
@@ -145,15 +164,17 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
     };
     if !schedule.is_paused {
         let LastSenderRow(last_sender) = txn.get(LastSenderRow::KEY)?.unwrap_or_default();
-        // Skip jobs that wait for a free sender slot, so that they do not block later jobs.
+        // Skip messages that must wait because the gateway has reached its limit on active senders.
+        // Otherwise those messages would block the messages behind them.
         let jobs = list_jobs(txn)?.into_iter().filter(|(_, job)| schedule.can_transmit(job));
         schedule.jobs = round_robin(jobs, last_sender);
     }
     Ok(schedule)
 }
 
-/// Returns the next jobs in round-robin order by sender number, starting after `last_sender`.
-/// Otherwise one bulk send to 100 radios could occupy the gateway for hours.
+/// Orders queued messages so that their senders take turns, and returns the first few. Senders are
+/// ordered by node number, starting after `last_sender`. Without this, one user who sends to 100
+/// radios could occupy the gateway for hours.
 fn round_robin(
     jobs: impl Iterator<Item = (Bytes, TransmitJob)>,
     last_sender: u32,
@@ -177,7 +198,8 @@ fn round_robin(
     jobs.into_iter().map(|(_, job)| job).collect()
 }
 
-/// Adds a transmitted packet's airtime to the gateway's log.
+/// Adds the time needed to transmit one packet to the gateway's record of its transmit time in the
+/// last hour.
 pub(crate) fn record_airtime(txn: &mut Transaction<'_>, airtime: Duration) -> Result<(), TxnError> {
     let mut airtime_log: AirtimeLog = txn.get(AirtimeLog::KEY)?.unwrap_or_default();
     airtime_log.record(txn.wall_clock()?, airtime);
@@ -185,7 +207,8 @@ pub(crate) fn record_airtime(txn: &mut Transaction<'_>, airtime: Duration) -> Re
     Ok(())
 }
 
-/// Removes the job at `key` after the gateway accepted it, and notifies the target radio's entity.
+/// Removes the message with row key `key` from the gateway's queue, after the gateway accepted it
+/// for transmission. Also notifies the entity that tracks deliveries to the target radio.
 pub(crate) fn complete_job(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -205,7 +228,8 @@ pub(crate) fn complete_job(
     Ok(())
 }
 
-/// Records that the gateway announced a web user.
+/// Records that the gateway has broadcast the name and public key of the web user with node number
+/// `number`.
 pub(crate) fn record_announcement(txn: &mut Transaction<'_>, number: u32) -> Result<(), TxnError> {
     let key = format!("a/{number:08x}");
     let now = txn.now()?;
@@ -214,13 +238,15 @@ pub(crate) fn record_announcement(txn: &mut Transaction<'_>, number: u32) -> Res
     Ok(())
 }
 
-/// Returns `true` if the radio is in the neighbor list or the list has room for it.
+/// Returns `true` if the radio is already in the gateway's list of nearby radios, or if that list
+/// has room for it.
 pub(crate) fn can_list_neighbor(txn: &mut Transaction<'_>, number: u32) -> Result<bool, TxnError> {
     let is_known = txn.get::<NeighborRow>(format!("h/{number:08x}"))?.is_some();
     Ok(is_known || txn.scan::<NeighborRow>("h/", "h0", MAX_NEIGHBORS)?.len() < MAX_NEIGHBORS)
 }
 
-/// Adds or updates a radio in the neighbor list after the gateway heard its node info.
+/// Adds or updates a radio in the gateway's list of nearby radios. Called when the gateway receives
+/// the radio's name and public key.
 pub(crate) fn record_neighbor(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -235,7 +261,8 @@ pub(crate) fn record_neighbor(
     Ok(())
 }
 
-/// Updates the position of a radio in the neighbor list.
+/// Updates the geographic position of a radio in the gateway's list of nearby radios. Does nothing
+/// if the radio is not in the list.
 pub(crate) fn record_position(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -249,7 +276,8 @@ pub(crate) fn record_position(
     Ok(())
 }
 
-/// Returns the public radios that the gateway hears, ordered by node number.
+/// Returns the radios in range of the gateway that have agreed to be listed publicly, ordered by
+/// node number.
 pub(crate) fn list_neighbors(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(u32, NeighborRow)>, TxnError> {
@@ -259,14 +287,14 @@ pub(crate) fn list_neighbors(
     Ok(entries.filter_map(parse_entry).collect())
 }
 
-/// Records the gateway's login in the gateway list.
+/// Stores the current time as this gateway's last login in the cluster-wide list of gateways.
 pub(crate) fn record_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let now = txn.wall_clock()?;
     txn.send_to_entity(&gateway_list_entity(), &LastLoginRow(now));
     Ok(())
 }
 
-/// Returns the node number and last login time of every gateway, ordered by number.
+/// Returns the node number and last login time of every gateway, ordered by node number.
 pub(crate) fn list_gateways(txn: &mut Transaction<'_>) -> Result<Vec<(u32, u64)>, TxnError> {
     let entries = txn.scan::<LastLoginRow>("", "g", MAX_GATEWAYS)?;
     Ok(entries
@@ -281,19 +309,22 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
             .get::<TransmitJob>(&key)?
             .is_some_and(|existing| existing.content.packet_id == job.content.packet_id)
     {
-        // The job is already queued and keeps its position.
+        // The same packet is already in the gateway's queue. Leave it there, so that it keeps its
+        // position.
         return Ok(());
     }
     cancel_job(txn, job.delivery_id)?;
     if job.needs_announcement {
-        // Deleting the row causes one new announcement before this job.
+        // Forget that the sender's name and key were broadcast, so that the gateway broadcasts them
+        // again before this message.
         txn.delete(format!("a/{:08x}", job.sender.number));
     }
     let mut queued = list_jobs(txn)?;
     queued.retain(|(_, candidate)| candidate.content.is_encrypted == job.content.is_encrypted);
     if queued.len() >= MAX_JOBS {
-        // The queue is full. Evict the newest job of the sender with the most jobs, if the new
-        // sender has clearly fewer.
+        // The gateway's queue is full, so find the sender with the most queued messages. If that
+        // sender has at least 2 more than the new message's sender, remove that sender's newest
+        // message. Otherwise drop the new message.
         let jobs_of_sender = |candidate: &TransmitJob| {
             let has_same_sender =
                 |(_, other): &&(_, TransmitJob)| other.sender.number == candidate.sender.number;
@@ -347,7 +378,8 @@ impl EntityHandler for GatewayHandler {
     }
 }
 
-/// Maintains the gateway list from the login messages that gateways send.
+/// Maintains the cluster-wide list of gateways. The list receives a message each time a gateway
+/// logs in.
 pub(crate) struct GatewayListHandler;
 
 impl EntityHandler for GatewayListHandler {
@@ -382,7 +414,7 @@ mod tests {
         test_world::TestWorld,
     };
 
-    /// Queues a job from web user `number` at gateway 9.
+    /// Queues a message from the web user with node number `number` for transmission by gateway 9.
     fn submit_job(world: &mut TestWorld, number: u32, content: PacketContent) {
         let delivery_id = DeliveryId(number, content.packet_id, 8);
         let sender = SenderInfo { number, key: [1; 32], name: "Alice".into(), announcement_id: 1 };
@@ -443,7 +475,8 @@ mod tests {
             world.transact(&gateway_entity(number), record_login).unwrap();
         };
         (0..=1_000).for_each(&mut log_in);
-        // A repeated login updates the time without using another list entry.
+        // Gateway 0 logs in again. This updates its login time and does not add a second entry to
+        // the list of gateways.
         log_in(0);
         let gateways = world.transact(&gateway_list_entity(), list_gateways).unwrap();
         assert_eq!((gateways.len(), gateways[0].0, gateways[999].0), (1_000, 0, 999));

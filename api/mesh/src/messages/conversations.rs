@@ -1,7 +1,8 @@
-//! Index of an account's messages by radio.
+//! Index that groups an account's messages into conversations, one per radio.
 //!
-//! `p/{node}` holds a conversation's message count. `t/{node}{inverted sequence number}` holds its
-//! message ids, so that scans return the newest first.
+//! The row `p/{node}` holds the number of messages in a conversation. Each row
+//! `t/{node}{inverted sequence number}` holds the id of one message. The sequence number is
+//! inverted so that a scan returns the newest message first.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -14,11 +15,12 @@ use crate::model::{
 /// Maximum number of recent conversations listed. Older ones can still be fetched by node id.
 const MAX_LISTED_CONVERSATIONS: usize = 100;
 
-/// Summary of the conversation with one radio.
+/// Stored summary of the messages that an account has exchanged with one radio.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ConversationRow {
     message_count: u32,
-    /// Sequence number of the newest message.
+    /// The `created_seq` of the message that was last added to the conversation. Used to list the
+    /// most recent conversations first.
     last_seq: u64,
 }
 impl Row for ConversationRow {}
@@ -31,7 +33,8 @@ fn entry_key(node: u32, seq: u64) -> String {
     format!("t/{node:08x}{:016x}", u64::MAX - seq)
 }
 
-/// Adds a message to its conversation, indexed by its `created_seq`.
+/// Adds a message to the index of the account's conversation with the radio. The index is ordered
+/// by the messages' `created_seq`.
 pub(super) fn add_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -61,10 +64,11 @@ pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Res
     Ok(())
 }
 
-/// A conversation's message count and its newest message with that message's id.
+/// Summary of a conversation with one radio, as (number of messages, (id of the newest message,
+/// newest message)).
 pub(super) type ConversationSummary = (u32, (String, MessageRow));
 
-/// Returns the most recent conversations, newest first.
+/// Returns summaries of the account's most recent conversations with radios, newest first.
 pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
     let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
     conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));

@@ -11,7 +11,8 @@ use crate::model::{
     message::{MessageIdRow, MessageRow, MessageState, change_key, message_key},
 };
 
-/// Messages deleted per transaction. Each deletion adds 5 operations to the transaction.
+/// Maximum number of messages that one transaction deletes. Deleting a message takes 5 operations
+/// in the transaction.
 const DELETE_BATCH_SIZE: usize = 150;
 
 /// Result of a request to delete a message.
@@ -20,7 +21,8 @@ pub(crate) enum DeleteOutcome {
     /// The message was deleted.
     #[serde(rename = "Done")]
     Deleted,
-    /// The message is still queued. It must be kept so that it can be refunded if it fails.
+    /// The message was not deleted, because it is still waiting for transmission. It is kept so
+    /// that the account's quota can be refunded if the message fails.
     #[serde(rename = "Waits")]
     StillQueued,
     /// No message has this id.
@@ -28,7 +30,8 @@ pub(crate) enum DeleteOutcome {
     NotFound,
 }
 
-/// Deletes a batch of messages last changed at or before `until_seq`, and schedules the next batch.
+/// Deletes one batch of a deleted account's messages, and sets a timer for the next batch. Only
+/// messages whose latest change has a sequence number of at most `until_seq` are deleted.
 pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
@@ -46,7 +49,8 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
         txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
     {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
-            // The billing period has ended and the user has not returned.
+            // The deleted account's row was kept for its quota usage. Delete the row now, because
+            // the billing period has ended and the user has not set up the account again.
             0 => txn.delete(""),
             remaining_ms => txn.set_timer(
                 "sweep",
@@ -58,7 +62,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     Ok(())
 }
 
-/// Removes a message and its index rows.
+/// Removes a message from the account, and from the indexes of changes and conversations.
 pub(crate) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
@@ -86,8 +90,8 @@ pub(crate) fn delete_message(
     Ok(DeleteOutcome::Deleted)
 }
 
-/// Deletes the messages exchanged with a radio before `before_seq`, in batches. Queued messages are
-/// kept.
+/// Deletes, in batches, the messages exchanged with the radio `node` that were created before
+/// sequence number `before_seq`. Messages that still wait for transmission are kept.
 pub(crate) fn delete_conversation(
     txn: &mut Transaction<'_>,
     node: u32,
@@ -107,7 +111,8 @@ pub(crate) fn delete_conversation(
     Ok(())
 }
 
-/// Returns `true` if the message is not transmitted yet and may still be refunded.
+/// Returns `true` if the message still waits for transmission. If such a message fails, it is
+/// refunded to the account's quota.
 fn is_queued(row: &MessageRow) -> bool {
     matches!(row.state(), MessageState::Pending | MessageState::Queued)
 }

@@ -35,7 +35,7 @@ const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Maximum duration of an event stream. The client must then reconnect with a valid token.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(60 * 60);
 
-/// A page of messages with their ids.
+/// One page of a paginated list of messages, as pairs of message id and message.
 type MessagePage = Vec<(String, MessageRow)>;
 
 /// Parses the named integer query parameters. Missing parameters default to 0.
@@ -89,8 +89,8 @@ impl FeedService {
         let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
         let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
         let mut messages = Vec::new();
-        // The loop ends because each iteration advances through the account's bounded list of
-        // changes.
+        // Skip pages that contain only outgoing messages. The loop always ends, because each
+        // iteration moves `after` forward and an account has a limited number of messages.
         while messages.is_empty() {
             let changed = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
@@ -174,7 +174,8 @@ impl FeedService {
         let read =
             |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
         let messages = self.cluster.read(&account_entity(&account_name), read).await?;
-        // A full page means that older messages may exist.
+        // If the page is full, older messages may exist. In that case, return the `before` value
+        // that fetches the next page.
         let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
         let before = oldest.map(|(_, row)| row.created_seq);
         let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();

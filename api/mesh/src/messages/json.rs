@@ -52,8 +52,8 @@ pub(super) fn message_json(id: &str, row: &MessageRow) -> Value {
     message
 }
 
-/// Returns an inbound message as JSON, with the extra field names that bridges use. Returns `None`
-/// for an outbound message.
+/// Returns a message from a radio as JSON. The JSON includes extra fields with the names that
+/// bridges use, such as `source_node_id`. Returns `None` for a message that the account sent.
 pub(super) fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
     let (rx, (_, at_ms)) = (row.rx?, row.history.first()?);
     let received_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));

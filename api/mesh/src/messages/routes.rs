@@ -30,14 +30,15 @@ use crate::{
     word_filter::WordFilter,
 };
 
-/// Maximum packets per message. The extra packets are fallbacks in case the radio cannot decrypt
-/// the first.
+/// Maximum number of encrypted packets that a client can supply for one message. The first packet
+/// is sent first. Each further packet is sent only if the radio cannot decrypt the previous one.
 const MAX_PACKETS_PER_MESSAGE: usize = 4;
 /// Valid sizes of an encrypted payload. Encryption adds 12 bytes for the tag and part of the nonce.
 const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
 /// Maximum length of a client-supplied message id.
 const MAX_MESSAGE_ID_BYTES: usize = 64;
-/// Time that a send request waits for the radio's entity to accept or reject the message.
+/// Maximum time that a request to send a message waits to learn whether the message was queued for
+/// the radio or rejected.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of messages in one bulk request.
 const MAX_BULK_MESSAGES: usize = 100;
@@ -151,10 +152,11 @@ impl MessageService {
         Ok(json_response(StatusCode::ACCEPTED, &json!({ "messages": accepted })))
     }
 
-    /// Submits messages, deduplicated by message id.
+    /// Submits messages for delivery. A message whose id is already stored is not sent again.
     ///
-    /// The idempotency key includes a hash of the body, so a stored rejection is replayed only for
-    /// the same body. A different body with the same key conflicts on the message ids instead.
+    /// The idempotency key of the transaction includes a hash of the request body. A stored
+    /// rejection is therefore returned again only for an identical body. If a client reuses its key
+    /// with a different body, the conflict is detected through the message ids.
     async fn submit_messages(
         &self,
         account_name: &str,
@@ -202,7 +204,8 @@ impl MessageService {
                 format!("must be 0 to {MAX_HOPS}"),
             ));
         }
-        // Gateways have no priorities, and delivery tracking depends on acknowledgments.
+        // Accept only the default values of `priority` and `want_ack`. Gateways do not support
+        // priorities, and the relay needs an acknowledgment to track delivery.
         if body.priority.is_some_and(|priority| priority != "normal") {
             return Err(invalid_field(
                 "priority",

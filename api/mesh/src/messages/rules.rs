@@ -22,19 +22,21 @@ use crate::{
 
 /// Sustained send rate of an account: one message per interval.
 const SEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of messages that an account can send in a burst.
+/// Number of messages that an account can send without a pause before the rate limit applies.
 const SEND_BURST: u64 = 5;
 /// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-/// Message count at which an account stops accepting inbound messages. The lower limit prevents
-/// radios from filling the account so that it cannot send.
+/// Number of stored messages at which an account stops accepting messages from radios. The value is
+/// below the account's total capacity, so that radios cannot fill the account and prevent the user
+/// from sending.
 const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
 
-/// Sustained inbound rate per gateway and account: one message per interval, plus a burst
-/// tolerance.
+/// Rate limit for messages from radios: on average, one gateway may deliver one message to an
+/// account per interval. `INBOUND_BURST_TOLERANCE` allows short bursts above this rate.
 const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
 const INBOUND_BURST_TOLERANCE: u64 = 30;
-/// Minimum time between push notifications. One notification covers any number of messages.
+/// Minimum time between two push notifications to an account's browser. Messages that arrive sooner
+/// cause no further notification.
 const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum length of a plaintext message, including the sender's name.
@@ -43,14 +45,14 @@ const MAX_TEXT_BYTES: usize = 200;
 /// A validated request to send a message to a radio.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SendRequest {
-    /// The message id, unique within the account.
+    /// Id of the message to send. It must be unique among the account's messages.
     pub(crate) id: String,
     /// Node number of the target radio.
     pub(crate) to: u32,
-    /// The message's packets. Later packets are fallbacks in case the radio cannot decrypt an
-    /// earlier one.
+    /// Alternative packets that each contain the whole message. The next packet is sent only if the
+    /// radio cannot decrypt the previous one.
     pub(crate) contents: Vec<PacketContent>,
-    /// Maximum number of radios that may forward the packet.
+    /// Hop limit of the message: the maximum number of times that radios may forward it.
     pub(crate) hops: u8,
 }
 
@@ -64,11 +66,12 @@ pub(crate) enum SendError {
     #[error("the message id is already in use")]
     #[serde(rename = "IdUsed")]
     DuplicateId,
-    /// The send rate limit is exceeded. Carries the time to wait in milliseconds.
+    /// The account is sending too fast. Holds the time to wait before retrying, in milliseconds.
     #[error("send rate limit exceeded")]
     #[serde(rename = "TooFast")]
     RateLimited(u64),
-    /// The plaintext is too long. Carries the bytes available after the sender's name.
+    /// The plaintext message is too long. Holds the maximum length in bytes, which depends on the
+    /// length of the sender's name.
     #[error("the text is too long")]
     #[serde(rename = "TooLong")]
     TextTooLong(usize),
@@ -76,21 +79,22 @@ pub(crate) enum SendError {
     #[error("the account's message storage is full")]
     #[serde(rename = "Full")]
     AccountFull,
-    /// The account has blocked the radio.
+    /// The sending account has put the target radio on its blocklist.
     #[error("the radio is blocked")]
     Blocked,
     /// The account's plan does not allow the message.
     #[error("the account's plan does not allow this message")]
     #[serde(rename = "Plan")]
     Quota(QuotaError),
-    /// The transaction failed.
+    /// The storage transaction for sending the message failed.
     #[serde(skip)]
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// Accepts all messages or none, and requests their delivery. Already stored messages are not sent
-/// again. The batch counts once against the rate limit.
+/// Stores an account's outgoing messages and starts their delivery. If one message is rejected, all
+/// are rejected. A message that is already stored is not sent again. For the rate limit, the whole
+/// call counts as one message.
 pub(crate) fn send(
     txn: &mut Transaction<'_>,
     (account_name, plans): (&str, &PlanCatalog),
@@ -141,15 +145,15 @@ pub(crate) fn send(
             None => None,
         });
     }
-    // All rejections must happen before this point, because `send_idempotent` commits them as
-    // results.
+    // Do not reject the request after this point. `send_idempotent` commits the transaction even
+    // for a rejection, so the messages written below would be stored.
     for (index, (request, period)) in new_requests.into_iter().zip(periods).enumerate() {
         request_delivery(txn, &mut account, (account_name, &node), request);
         let row = MessageRow {
             history: vec![(MessageState::Pending, txn.wall_clock()?)],
             charged_period: period,
-            // The batch counts once against the rate limit, so only its first message can be
-            // refunded there.
+            // All messages of this call together count once toward the rate limit. Mark only the
+            // first message, so that failures refund the rate limit at most once.
             used_rate_limit: index == 0,
             ..MessageRow::new(request.to, request.contents[0].clone())
         };
@@ -159,8 +163,9 @@ pub(crate) fn send(
     Ok(())
 }
 
-/// Calls [`send`] and returns permanent rejections as results, so that retries get the same
-/// response. Temporary errors abort the transaction.
+/// Calls [`send`] so that a retry gets the same response. A permanent rejection is returned as
+/// `Ok(Err(_))`, so the transaction commits and stores it. A temporary error is returned as
+/// `Err(_)`, which aborts the transaction.
 pub(crate) fn send_idempotent(
     txn: &mut Transaction<'_>,
     sender: (&str, &PlanCatalog),
@@ -174,8 +179,11 @@ pub(crate) fn send_idempotent(
     }
 }
 
-/// Applies a GCRA rate limit of one event per `interval`, allowing `tolerance` early events.
-/// Returns the next due time, or the time to wait as an error, in milliseconds.
+/// Applies a rate limit of one event per `interval`, using the generic cell rate algorithm (GCRA).
+/// A burst may contain `tolerance` additional events.
+///
+/// If the event is allowed, returns the new value to store as `due_ms`. Otherwise returns the time
+/// to wait as the error. Both values are in milliseconds.
 fn check_rate_limit(
     due_ms: u64,
     now: u64,
@@ -224,15 +232,19 @@ pub(crate) struct InboundMessage {
 /// Result of storing a message from a radio.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReceiveOutcome {
-    /// Packet id for the acknowledgment. `None` if the message is rejected: the node changed, the
-    /// radio is blocked, or a limit is reached.
+    /// Packet id to use for the acknowledgment to the radio. `None` if the radio's message was
+    /// rejected for one of these reasons:
+    ///
+    /// - The account no longer uses the node number that the message was sent to.
+    /// - The account has blocked the radio.
+    /// - A storage limit, rate limit or quota is reached.
     pub(crate) ack_id: Option<u32>,
-    /// Whether to send a push notification to the account's browser.
+    /// Whether to notify the account's browser of the new message with a push notification.
     pub(crate) should_push: bool,
 }
 
-/// Stores a radio's message to the virtual node `to`. Duplicates are acknowledged but not stored
-/// again.
+/// Stores a message that a radio sent to this account. `to` is the mesh node number that the radio
+/// addressed. A duplicate is acknowledged again, but stored only once.
 pub(crate) fn receive(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -248,8 +260,9 @@ pub(crate) fn receive(
     let ack_id = Some(account.next_packet_id());
     let mut existing = txn.get::<MessageRow>(message_key(&id))?;
     if existing.as_ref().is_some_and(|existing| existing.content != inbound.content) {
-        // Two different payloads share a packet id, so one is forged. Store both: only the browser
-        // can tell which one decrypts.
+        // A stored message has the same sender and packet id but a different payload, so one of the
+        // two is forged. Store both, because only the browser can find out which one decrypts
+        // correctly.
         let hash = blake3::hash(&inbound.content.payload).to_hex();
         id = format!("{id}-{}", &hash[..8]);
         existing = txn.get::<MessageRow>(message_key(&id))?;
@@ -289,8 +302,9 @@ pub(crate) fn receive(
     Ok(ReceiveOutcome { ack_id, should_push })
 }
 
-/// Returns `true` if the gateway may deliver another message to the account. The limit allows human
-/// typing speed but stops floods of forged messages.
+/// Applies the rate limit for messages that `gateway` delivers to this account. Returns `true` if
+/// one more message is allowed. The limit is high enough for a person who types messages, but stops
+/// a flood of forged messages.
 fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Result<bool, TxnError> {
     let key = format!("i/{gateway:08x}");
     let due_ms = txn.get::<InboundRateRow>(&key)?.map_or(0, |InboundRateRow(due_ms)| due_ms);
@@ -307,7 +321,8 @@ fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Resu
     Ok(true)
 }
 
-/// Returns the messages changed after `after_seq`, oldest change first.
+/// Returns the account's messages whose latest change has a sequence number greater than
+/// `after_seq`, in the order in which they changed.
 pub(crate) fn list_changes(
     txn: &mut Transaction<'_>,
     after_seq: u64,
@@ -324,7 +339,7 @@ pub(crate) fn list_changes(
     Ok(messages)
 }
 
-/// Returns the sequence number of the account's latest change.
+/// Returns the sequence number of the most recent change to any of the account's messages.
 pub(crate) fn last_change_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(txn.get::<AccountRow>("")?.map_or(0, |account| account.last_change_seq))
 }
@@ -344,7 +359,8 @@ fn insert_message(
     Ok(())
 }
 
-/// Stores a message with a new change sequence number.
+/// Stores a new or changed message and gives it the account's next sequence number, so that clients
+/// that poll for changes see it.
 fn record_change(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
@@ -360,7 +376,8 @@ fn record_change(
     txn.put(message_key(id), &row);
 }
 
-/// Records that a message is queued at a gateway, together with the radio's public key.
+/// Records that a message is now queued at a gateway. Also stores the target radio's public key in
+/// the message.
 pub(crate) fn on_queued(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -372,7 +389,8 @@ pub(crate) fn on_queued(
     })
 }
 
-/// Records a message's new state, and refunds the message if it failed.
+/// Records a message's new delivery state. If the message failed before it was transmitted, it is
+/// refunded to the account's quota.
 pub(crate) fn on_state_changed(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -417,13 +435,14 @@ fn update_message(
     Ok(())
 }
 
-/// Refunds the rate limit and quota that a failed message consumed.
+/// Gives back to the account the share of the rate limit and of the quota that a failed message
+/// used, if the message failed early enough.
 fn refund(account: &mut AccountRow, row: &mut MessageRow) {
-    // A message rejected before it was queued does not count against the rate limit.
+    // Refund the rate limit only if the message failed before it was queued at a gateway.
     if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
         account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }
-    // A message that was never transmitted does not count against the quota.
+    // Refund the monthly quota only if no gateway ever transmitted the message.
     let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
     if !was_transmitted && let Some(period) = row.charged_period.take() {
         plans::quota::refund_to_period(account, period);

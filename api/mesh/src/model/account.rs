@@ -1,4 +1,4 @@
-//! Stored rows of an account and the messages that its entity receives.
+//! The stored data of an account, and the internal messages that update it.
 
 use heliograph_cluster_api::{
     Env,
@@ -17,13 +17,14 @@ pub(crate) const ACCOUNT_KIND: EntityKind = EntityKind(20);
 /// Entity kind of cluster-wide secrets: the token signing key and the service node's key seed.
 pub(crate) const SECRET_KIND: EntityKind = EntityKind(21);
 
-/// Account name of the service node. It cannot collide with a user's account name, which is longer.
+/// Account name of the relay's own mesh node, which receives STOP and START commands. No user can
+/// have this name, because the account names of users are longer.
 pub(crate) const SERVICE_ACCOUNT: &str = "service";
-/// Placeholder owner for the node numbers of deleted accounts. The numbers stay reserved because
-/// radios remember their keys.
+/// Account name that is stored as the owner of a mesh node number after the real account is
+/// deleted. The number stays reserved, because radios remember the public key that belongs to it.
 pub(crate) const DELETED_ACCOUNT: &str = "gone";
 
-/// The root row of an account.
+/// The main stored record of a web user's account. Its row key is the empty string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccountRow {
     /// The account's virtual mesh node, if it has one.
@@ -31,20 +32,24 @@ pub(crate) struct AccountRow {
     /// The last allocated packet id. Ids must not repeat, because the id and node number form the
     /// encryption nonce.
     pub(crate) last_packet_id: u32,
-    /// Theoretical arrival time of the send rate limiter (GCRA), in milliseconds since the Unix
-    /// epoch.
+    /// State of the rate limiter for sending messages: the time at which the account can send a
+    /// full burst again, in milliseconds since the Unix epoch. The GCRA algorithm calls this the
+    /// theoretical arrival time.
     pub(crate) send_due_ms: u64,
-    /// Sequence number of the latest change to any of the account's messages.
+    /// A counter that increases each time one of the account's messages is added or changes.
+    /// Clients use its values to poll for changes.
     pub(crate) last_change_seq: u64,
     /// Number of stored messages.
     pub(crate) message_count: u32,
-    /// Number of node numbers that the account has tried to claim.
+    /// Number of times that the account has tried to reserve a mesh node number.
     pub(crate) node_attempts: u32,
     /// The plan that the account bought or was granted, if any.
     pub(crate) grant: Option<PlanGrant>,
-    /// Suspended plans that resume after the current plan expires. The last entry resumes first.
+    /// Plans that were paused because the account switched to another plan. When the current plan
+    /// expires, the last plan in this list continues.
     pub(crate) suspended_grants: Vec<SuspendedGrant>,
-    /// The plan periods that each order paid for.
+    /// For each paid order, the part of a plan's duration that the order paid for. Used to remove
+    /// that time if the payment is reversed.
     pub(crate) paid_periods: Vec<PaidPeriod>,
     /// Plans that other accounts share with this account, with each owner's name.
     pub(crate) shared_grants: Vec<(String, PlanGrant)>,
@@ -56,13 +61,15 @@ pub(crate) struct AccountRow {
 impl Row for AccountRow {}
 
 impl AccountRow {
-    /// Returns the account's own active plan, or else the first active shared plan.
+    /// Returns the plan that applies to the account at `now_ms`. The account's own unexpired plan
+    /// comes first. Otherwise returns the first unexpired plan that another account shares with it.
     pub(crate) fn active_grant(&self, now_ms: u64) -> Option<&PlanGrant> {
         let shared = self.shared_grants.iter().map(|(_, grant)| grant);
         self.grant.iter().chain(shared).find(|grant| grant.is_active(now_ms))
     }
 
-    /// Returns the next packet id, skipping the invalid id 0.
+    /// Allocates the id for the account's next mesh packet. Never returns 0, which is not a valid
+    /// packet id.
     pub(crate) fn next_packet_id(&mut self) -> u32 {
         self.last_packet_id = self.last_packet_id.wrapping_add(1).max(1);
         self.last_packet_id
@@ -77,7 +84,7 @@ pub(crate) struct VirtualNode {
     /// The X25519 public key. The private key stays in the browser.
     #[serde(with = "serde_bytes")]
     pub(crate) key: [u8; 32],
-    /// The name that radios display.
+    /// The web user's name, which radios show as the name of this mesh node.
     pub(crate) name: String,
 }
 
@@ -91,48 +98,59 @@ pub(crate) fn account_entity(name: &str) -> EntityId {
     EntityId::new(ACCOUNT_KIND, name).expect("an account name is a valid entity key")
 }
 
-/// A message to an account entity.
+/// An internal notification that updates an account. It comes from another entity, such as a radio
+/// or an order, or from one of the account's timers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AccountMessage {
-    /// The message with this id was queued. Carries the radio's public key.
+    /// An outgoing message was queued at a gateway. Holds the message id and the target radio's
+    /// public key, if known.
     Queued(String, Option<[u8; 32]>),
-    /// A message changed state. Carries its id, new state, failure reason and reporting gateway.
+    /// The delivery state of an outgoing message changed. Holds the message id, the new state, the
+    /// reason for a failure, and the gateway that reported the change.
     #[serde(rename = "Is")]
     StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
-    /// The message with this id started or stopped being delayed for lack of a gateway.
+    /// The outgoing message with this id is delayed because no gateway has accepted it (`true`), or
+    /// is no longer delayed (`false`).
     #[serde(rename = "IsLate")]
     DelayChanged(String, bool),
-    /// The retention time of the message with this id has passed.
+    /// The message with this id has been stored for the maximum time and must be deleted.
     #[serde(rename = "Forget")]
     ExpireMessage(String),
-    /// The used challenge with this nonce has expired.
+    /// The sign-in challenge with this nonce has expired, so the row that marks it as used can be
+    /// deleted.
     #[serde(rename = "SignedIn")]
     ExpireChallenge(String),
-    /// An order was paid. Carries the plan name and the number of months.
+    /// One of the account's orders was paid. Holds the name of the ordered plan and the number of
+    /// months.
     #[serde(rename = "Paid")]
     OrderPaid(String, u32),
-    /// An order's payment was reversed.
+    /// The payment for one of the account's orders was reversed, so the time that it bought must be
+    /// removed from the plan.
     #[serde(rename = "Unpaid")]
     OrderReversed,
-    /// The current plan may have expired, so a suspended plan may resume.
+    /// A timer for the end of the account's current plan has fired. If that plan has expired, the
+    /// most recently paused plan continues.
     #[serde(rename = "GoOn")]
     ResumePlan,
-    /// The inbound rate limit for this gateway has fully recovered, so its row can be deleted.
+    /// The gateway with this number has delivered no message to the account for a while. The row
+    /// that stores its rate limit state is no longer needed and can be deleted.
     #[serde(rename = "Idle")]
     ExpireInboundRate(u32),
     /// The named account shared its plan with this account, or stopped sharing it.
     #[serde(rename = "Shared")]
     PlanShared(String, Option<PlanGrant>),
-    /// Continues deleting a deleted account's messages up to this sequence number.
+    /// Deletes the next batch of a deleted account's messages. Holds the highest sequence number to
+    /// delete.
     #[serde(rename = "Sweep")]
     SweepMessages(u64),
-    /// Continues deleting the messages exchanged with this radio before this sequence number.
+    /// Deletes the next batch of messages in a conversation. Holds the radio's node number and a
+    /// sequence number. Only messages created before that sequence number are deleted.
     #[serde(rename = "Empty")]
     DeleteConversation(u32, u64),
 }
 impl Row for AccountMessage {}
 
-/// A stored cluster-wide secret.
+/// A stored random secret that all cluster nodes share, such as the key that signs access tokens.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for SecretRow {}

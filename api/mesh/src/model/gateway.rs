@@ -1,4 +1,4 @@
-//! Stored rows of a gateway and the messages that its entity receives.
+//! The stored data of a gateway, and the internal messages that update it.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
@@ -10,10 +10,10 @@ use super::{
 
 /// Entity kind of gateways. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const GATEWAY_KIND: EntityKind = EntityKind(23);
-/// Entity kind of the single list of all gateways that have ever logged in.
+/// Type id of the one entity that lists all gateways that have ever logged in.
 pub(crate) const GATEWAY_LIST_KIND: EntityKind = EntityKind(24);
 
-/// Hash of a gateway's password, stored as the gateway's root row.
+/// Hash of a gateway's MQTT password. It is stored in the gateway's entity under the empty row key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PasswordHash(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for PasswordHash {}
@@ -24,68 +24,75 @@ pub(crate) struct PausedRow;
 impl Row for PausedRow {}
 
 impl PausedRow {
-    /// Row key of the pause marker.
+    /// Key of the row that exists while an operator has paused the gateway.
     pub(crate) const KEY: &str = "paused";
 }
 
-/// A gateway's airtime in the last hour, as (bucket index, milliseconds) in ascending order.
-/// Buckets are counted from the Unix epoch.
+/// The time that a gateway spent transmitting in the last hour, summed over 5-minute intervals.
+/// Each item is (index of the interval, milliseconds), oldest first. Interval 0 starts at the Unix
+/// epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AirtimeLog(pub(crate) Vec<(u64, u32)>);
 impl Row for AirtimeLog {}
 
 impl AirtimeLog {
-    /// Row key of the airtime log.
+    /// Key of the row that records how long the gateway transmitted in the last hour.
     pub(crate) const KEY: &str = "aired";
 }
 
-/// A message queued at a gateway. Stored under `j/{enqueue time}{delivery id}`.
+/// A message that waits for a gateway to transmit it to a radio. Its row key is
+/// `j/{enqueue time}{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TransmitJob {
-    /// Id of the delivery that this job belongs to.
+    /// Identifies the message that is being delivered. All gateways that queue the same message use
+    /// the same id.
     pub(crate) delivery_id: DeliveryId,
-    /// Node number of the target radio.
+    /// Node number of the radio that the message is addressed to.
     pub(crate) to: u32,
-    /// Mesh identity of the sender.
+    /// The node number, name and public key under which radios see the sender.
     pub(crate) sender: SenderInfo,
     /// The packet to transmit.
     pub(crate) content: PacketContent,
     /// Maximum number of radios that may forward the packet.
     pub(crate) hop_limit: u8,
-    /// Whether to announce the sender again because the radio may not have the sender's key.
+    /// Whether the gateway must broadcast the sender's name and public key again before this
+    /// message, because the radio may not have the key.
     pub(crate) needs_announcement: bool,
 }
 impl Row for TransmitJob {}
 
-/// Node number of the sender whose job completed last, used for round-robin scheduling.
+/// Node number of the web user whose message the gateway transmitted last. Used to let senders take
+/// turns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastSenderRow(pub(crate) u32);
 impl Row for LastSenderRow {}
 
 impl LastSenderRow {
-    /// Row key of the last sender.
+    /// Key of the row that stores whose message the gateway transmitted last.
     pub(crate) const KEY: &str = "turn";
 }
 
-/// Index from a delivery to its job's row key. Stored under `w/{delivery id}`.
+/// Holds the row key of a message in a gateway's queue, so that the message can be found by its
+/// delivery id. This row is stored under `w/{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobKeyRow(pub(crate) String);
 impl Row for JobKeyRow {}
 
-/// Times of a web user's last announcement and last message, in milliseconds since the Unix epoch.
-/// Stored under `a/{node number}`.
+/// Two times for one web user at a gateway, in milliseconds since the Unix epoch. The first is when
+/// the gateway last broadcast the user's name and key. The second is when it last transmitted a
+/// message from the user. Stored under `a/{node number}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
 impl Row for AnnouncementRow {}
 
-/// A radio that the gateway hears. Stored under `h/{node number}`.
+/// A radio that is in range of the gateway. Its row key is `h/{node number}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NeighborRow {
     /// The names and public key that the radio broadcasts.
     pub(crate) user: NodeUser,
     /// Time when the radio was last heard, in milliseconds since the Unix epoch.
     pub(crate) last_heard_ms: u64,
-    /// Number of hops between the radio and the gateway.
+    /// Number of other radios that forwarded this radio's packet on its way to the gateway.
     pub(crate) hops: u8,
     /// The radio's position, if it shares one.
     pub(crate) position: Option<GeoPosition>,
@@ -100,13 +107,15 @@ impl Row for NeighborRow {}
 pub(crate) struct LastLoginRow(pub(crate) u64);
 impl Row for LastLoginRow {}
 
-/// Number of gateways in the list, stored to avoid scanning up to 1,000 rows.
+/// Number of entries in the cluster-wide list of gateways. It is stored so that counting does not
+/// have to scan up to 1,000 rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GatewayCountRow(pub(crate) usize);
 impl Row for GatewayCountRow {}
 
 impl GatewayCountRow {
-    /// Row key of the count. It sorts after all node numbers.
+    /// Key of the row that stores the number of gateways. The key sorts after all node numbers, so
+    /// a scan of the gateways does not include it.
     pub(crate) const KEY: &str = "~listed";
 }
 
@@ -121,15 +130,16 @@ pub(crate) fn gateway_list_entity() -> EntityId {
     EntityId::new(GATEWAY_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// A message to a gateway entity.
+/// An internal request that changes a gateway's stored data, such as its queue of messages to
+/// transmit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum GatewayMessage {
-    /// Queues a job for transmission.
+    /// Adds a message to the queue of messages that the gateway has to transmit.
     Transmit(TransmitJob),
-    /// Removes a delivery's job from the queue.
+    /// Removes the message with this delivery id from the gateway's transmit queue.
     #[serde(rename = "Withdraw")]
     Cancel(DeliveryId),
-    /// Deletes the expired row with this key.
+    /// Deletes the gateway's row with this key. A timer sends this request when the row expires.
     #[serde(rename = "Forget")]
     ExpireRow(String),
 }

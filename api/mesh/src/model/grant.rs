@@ -1,4 +1,5 @@
-//! An account's plan grants and quota usage, as stored in its root row.
+//! The plans that an account has, and how much of its quota it has used. Both are stored inside
+//! `AccountRow`.
 
 use std::time::Duration;
 
@@ -12,59 +13,64 @@ pub(crate) const BILLING_MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60
 pub(crate) struct PlanGrant {
     /// Name of the plan.
     pub(crate) plan: String,
-    /// Start and end of the grant, in milliseconds since the Unix epoch.
+    /// Start and end of the time in which the account has the plan, in milliseconds since the Unix
+    /// epoch.
     pub(crate) period_ms: (u64, u64),
 }
 
 impl PlanGrant {
-    /// Returns `true` if the grant has not expired.
+    /// Returns `true` if the account's plan is still valid at `now_ms`.
     pub(crate) fn is_active(&self, now_ms: u64) -> bool {
         now_ms < self.period_ms.1
     }
 }
 
-/// Quota usage in one billing period.
+/// How much of its plan's quotas an account has used in one billing period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuotaUsage {
-    /// Start of the period, in milliseconds since the Unix epoch. Charged messages use it to
-    /// identify the period.
+    /// Start of the billing period, in milliseconds since the Unix epoch. A sent message stores
+    /// this value, so that a refund goes to the period that was charged.
     pub(crate) period_start_ms: u64,
     /// Total time for which the plan was suspended during the period, in milliseconds.
     pub(crate) suspended_ms: u64,
-    /// Months added by renewals during the period. Each extends the period and adds one month's
-    /// quota.
+    /// Number of times that the plan was renewed during this billing period. Each renewal extends
+    /// the period by one month and adds one month's quota.
     pub(crate) extra_months: u32,
     /// Number of messages sent to radios.
     pub(crate) sent: u32,
-    /// Number of messages received from radios.
+    /// Number of messages that the account received from radios in this billing period.
     pub(crate) received: u32,
-    /// Number of radios added to the allowlist. It is limited so that swapping radios cannot bypass
-    /// the allowlist size.
+    /// Number of radios that the account added to its allowlist in this billing period. This count
+    /// is limited too. Otherwise a user could reach any number of radios by replacing entries in
+    /// the allowlist.
     pub(crate) nodes_added: u32,
 }
 
 impl QuotaUsage {
-    /// Returns the end of the billing period, in milliseconds since the Unix epoch.
+    /// Returns the time at which this billing period ends and the quota resets, in milliseconds
+    /// since the Unix epoch.
     pub(crate) fn period_end_ms(&self) -> u64 {
         self.period_start_ms
             + self.suspended_ms
             + BILLING_MONTH.as_millis() as u64 * u64::from(1 + self.extra_months)
     }
 
-    /// Scales a monthly limit to the number of months in this period.
+    /// Returns the quota for the whole billing period: `monthly_limit` multiplied by the number of
+    /// months in the period.
     pub(crate) fn scaled_limit(&self, monthly_limit: u32) -> u32 {
         monthly_limit.saturating_mul(1 + self.extra_months)
     }
 }
 
-/// A plan that is suspended while another plan is active.
+/// A plan that is paused because the account switched to another plan. The paused plan keeps its
+/// remaining time and quota, and continues later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SuspendedGrant {
-    /// The grant at the time of suspension.
+    /// The plan's name and validity period, as they were when the plan was suspended.
     pub(crate) grant: PlanGrant,
-    /// The quota usage at the time of suspension.
+    /// How much of its quota the account had used when the plan was suspended.
     pub(crate) usage: QuotaUsage,
-    /// Time of suspension, in milliseconds since the Unix epoch.
+    /// Time at which the plan was suspended, in milliseconds since the Unix epoch.
     pub(crate) suspended_at_ms: u64,
 }
 
@@ -74,7 +80,8 @@ impl SuspendedGrant {
         self.grant.period_ms.1.saturating_sub(self.suspended_at_ms)
     }
 
-    /// Returns the grant and its usage, shifted forward by the duration of the suspension.
+    /// Ends the suspension of the plan, and returns the plan and its quota usage. The plan's dates
+    /// move later by the length of the suspension, so the account loses no time.
     pub(crate) fn resume(self, now_ms: u64) -> (PlanGrant, QuotaUsage) {
         let Self { grant: PlanGrant { plan, period_ms: (from, until) }, usage, suspended_at_ms } =
             self;
@@ -84,13 +91,15 @@ impl SuspendedGrant {
     }
 }
 
-/// The part of a plan's duration that one order paid for.
+/// Records which part of a plan's duration one order paid for, so that this time can be removed if
+/// the payment is reversed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PaidPeriod {
-    /// Id of the order that paid for the period.
+    /// Id of the order that paid for this part of the plan's duration.
     pub(crate) order_id: String,
-    /// Name of the plan.
+    /// Name of the plan that the order paid for.
     pub(crate) plan: String,
-    /// Start and end of the period, in milliseconds since the plan began.
+    /// Start and end of the time that the order paid for, in milliseconds since the start of the
+    /// plan.
     pub(crate) period_ms: (u64, u64),
 }

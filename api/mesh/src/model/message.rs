@@ -1,7 +1,8 @@
-//! Stored rows of messages, which belong to the account's entity.
+//! The stored form of messages between web users and radios. Each message is stored with its
+//! account.
 //!
-//! `m/{hash of id}` holds each message. `c/{sequence number}` indexes the latest change of each
-//! message.
+//! The row `m/{hash of id}` holds a message. The row `c/{sequence number}` holds the id of the
+//! message whose latest change has that sequence number.
 
 use std::fmt;
 
@@ -21,8 +22,8 @@ pub(crate) struct PacketContent {
     /// nonce bytes.
     #[serde(with = "serde_bytes")]
     pub(crate) payload: Vec<u8>,
-    /// Whether the payload is end-to-end encrypted. Plaintext is sent from, and addressed to, the
-    /// gateway's own node.
+    /// Whether the payload is end-to-end encrypted. If it is not, radios see the gateway as the
+    /// sender, and they address their replies to the gateway.
     #[serde(rename = "is_sealed")]
     pub(crate) is_encrypted: bool,
 }
@@ -33,8 +34,8 @@ impl PacketContent {
         Self { packet_id, payload, is_encrypted: true }
     }
 
-    /// Creates plaintext content. The packet id is derived from `message_name`, so radios can
-    /// deduplicate a repeated send.
+    /// Creates the packet content for a plaintext message. The packet id is a hash of
+    /// `message_name`. If the message is sent twice, radios therefore recognize the duplicate.
     pub(crate) fn plaintext(message_name: &str, text: String) -> Self {
         let hash = *blake3::hash(message_name.as_bytes()).as_bytes();
         let packet_id = u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1);
@@ -60,7 +61,7 @@ impl fmt::Debug for PacketContent {
 pub(crate) enum MessageState {
     /// The message is synced to disk on a majority of replicas.
     Pending,
-    /// The radio is known, and the message is queued at a gateway.
+    /// The relay knows the target radio, and the message waits for a gateway to transmit it.
     Queued,
     /// A gateway has accepted the message for transmission.
     Transmitted,
@@ -99,20 +100,21 @@ impl MessageState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FailureReason {
-    /// No gateway has ever heard the radio.
+    /// No gateway has ever received a packet from the target radio.
     UnknownNode,
-    /// The radio's hourly limit for messages from web users is reached.
+    /// The target radio has already received the maximum number of messages from web users in the
+    /// last hour.
     NodeBusy,
     /// The radio has the maximum number of pending messages.
     NodeFull,
     /// Another pending message uses the same packet id.
     PacketUsed,
-    /// The message is plaintext, but no gateway that hears the radio can send plaintext.
+    /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
     #[serde(rename = "must_be_sealed")]
     EncryptionRequired,
     /// The radio has blocked the sender.
     Blocked,
-    /// No gateway accepted the message before it expired.
+    /// The message expired before any gateway accepted it for transmission.
     NoGateway,
     /// The message was transmitted, but the radio never acknowledged it.
     NoAcknowledgement,
@@ -120,7 +122,7 @@ pub(crate) enum FailureReason {
     KeyUnknown,
     /// The radio could not decrypt the message.
     NotReadable,
-    /// The mesh reported another routing error.
+    /// A radio reported a delivery error that has no variant of its own in this enum.
     #[serde(rename = "refused")]
     Rejected,
 }
@@ -143,8 +145,8 @@ pub(crate) struct RxMetadata {
 pub(crate) struct MessageRow {
     /// Node number of the radio that sent or receives the message.
     pub(crate) node: u32,
-    /// The message's states with their times in milliseconds since the Unix epoch. The last entry
-    /// is the current state.
+    /// Every delivery state that the message has had, oldest first. Each state has the time at
+    /// which it began, in milliseconds since the Unix epoch. The last entry is the current state.
     pub(crate) history: Vec<(MessageState, u64)>,
     /// The reason why delivery failed.
     pub(crate) reason: Option<FailureReason>,
@@ -152,26 +154,30 @@ pub(crate) struct MessageRow {
     pub(crate) is_delayed: bool,
     /// The packet id and payload of the message.
     pub(crate) content: PacketContent,
-    /// The radio's public key, which the browser needs to decrypt the message later.
+    /// Public key of the radio that sent or receives the message. The web user's browser needs this
+    /// key to decrypt the message later.
     pub(crate) radio_key: Option<[u8; 32]>,
     /// Reception details, if the message came from a radio.
     pub(crate) rx: Option<RxMetadata>,
     /// For an outbound message, the gateway that first transmitted it. After delivery, the gateway
     /// that received the acknowledgment.
     pub(crate) gateway: Option<u32>,
-    /// Start time of the billing period that the message was charged to, if any.
+    /// Start time of the billing period whose quota this message used. `None` if the message was
+    /// not charged or was refunded.
     pub(crate) charged_period: Option<u64>,
     /// Whether the message counted against the account's send rate limit.
     pub(crate) used_rate_limit: bool,
-    /// Sequence number at creation, which orders the message in its conversation.
+    /// The sequence number that the account gave this message when it was created. Messages in a
+    /// conversation are sorted by this number.
     pub(crate) created_seq: u64,
-    /// Sequence number of the message's latest change.
+    /// The sequence number that the account gave this message when it last changed. Clients use the
+    /// number to poll for changes.
     pub(crate) change_seq: u64,
 }
 impl Row for MessageRow {}
 
 impl MessageRow {
-    /// Creates a message to or from the radio `node`, with an empty history.
+    /// Creates a message to or from the radio `node`. The message has no delivery states yet.
     pub(crate) fn new(node: u32, content: PacketContent) -> Self {
         Self {
             node,
@@ -195,13 +201,15 @@ impl MessageRow {
     }
 }
 
-/// Theoretical arrival time of the inbound rate limiter (GCRA), in milliseconds since the Unix
-/// epoch. Stored under `i/{gateway number}`.
+/// State of the rate limiter for messages that one gateway delivers to an account. The value is the
+/// time at which a full burst is allowed again (the theoretical arrival time in GCRA), in
+/// milliseconds since the Unix epoch. Stored under `i/{gateway number}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InboundRateRow(pub(crate) u64);
 impl Row for InboundRateRow {}
 
-/// An index row that holds a message id.
+/// A row that holds only the id of a message. The indexes of changes and of conversations consist
+/// of such rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
 impl Row for MessageIdRow {}
@@ -212,12 +220,12 @@ pub(crate) fn message_key(id: &str) -> String {
     format!("m/{}", &hash[..32])
 }
 
-/// Returns the row key of the change with sequence number `seq`.
+/// Returns the key of the row that records which message changed at sequence number `seq`.
 pub(crate) fn change_key(seq: u64) -> String {
     format!("c/{seq:016x}")
 }
 
-/// Returns the message with `id`, if it exists.
+/// Returns the account's stored message with this `id`, if it exists.
 pub(crate) fn get_message(
     txn: &mut Transaction<'_>,
     id: &str,

@@ -1,7 +1,9 @@
-//! Stored rows and entity messages of accounts, mesh nodes and gateways.
+//! The stored data of accounts, mesh nodes and gateways, and the messages that they send to each
+//! other.
 //!
-//! These three kinds of entity send messages to each other, and several domains keep rows in an
-//! account's entity. All types in this module are stored, so their encoding must not change.
+//! Each account, mesh node and gateway is an entity: a set of rows that change together in one
+//! transaction. Several modules of this crate keep rows in an account's entity. All types in this
+//! module are written to storage, so their encoding must not change.
 
 pub(crate) mod account;
 pub(crate) mod blocklist;

@@ -1,4 +1,5 @@
-//! Stored rows of a mesh node and the messages that its entity receives.
+//! The stored data of a mesh node (a radio or a web user's virtual node), and the internal messages
+//! that update it.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -8,50 +9,55 @@ use super::message::{PacketContent, RxMetadata};
 /// Entity kind of mesh nodes. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const NODE_KIND: EntityKind = EntityKind(22);
 
-/// The root row of a mesh node.
+/// The main stored record of a mesh node, which is a radio or a web user's virtual node. Its row
+/// key is the empty string.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NodeRow {
     /// The account that owns this virtual node, or `None` for a radio.
     pub(crate) account: Option<String>,
     /// The names and public key that the radio broadcasts.
     pub(crate) user: Option<NodeUser>,
-    /// The gateways that heard the radio, most recent first.
+    /// The gateways that received packets from this radio, most recent first.
     pub(crate) heard_by: Vec<GatewaySighting>,
     /// The radio's position, if it shares one.
     pub(crate) position: Option<GeoPosition>,
-    /// Packet ids of the radio's recent commands, oldest first. They prevent replay of a recorded
-    /// command.
+    /// Packet ids of the radio's recent STOP and START commands, oldest first. A command with one
+    /// of these ids is ignored, so an attacker cannot record a command and replay it.
     pub(crate) command_packet_ids: Vec<u32>,
     /// Times of web users' messages to this radio in the last hour, in milliseconds since the Unix
     /// epoch.
     pub(crate) recent_sends_ms: Vec<u64>,
-    /// The web user whose plaintext message was delivered last, and who receives the radio's
-    /// plaintext replies.
+    /// The web user who receives this radio's plaintext replies. It is the sender of the last
+    /// plaintext message that was delivered to the radio.
     pub(crate) reply_target: Option<ReplyTarget>,
 }
 impl Row for NodeRow {}
 
-/// A record that a gateway heard a radio.
+/// Records when and how well a gateway last received a packet from a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GatewaySighting {
-    /// Reception details of the latest sighting.
+    /// The gateway's node number, and the hop count and signal quality of the packet that it
+    /// received from the radio.
     pub(crate) rx: RxMetadata,
-    /// Time of the sighting, in milliseconds since the Unix epoch.
+    /// Time at which the gateway received the radio's packet, in milliseconds since the Unix epoch.
     pub(crate) at_ms: u64,
-    /// Whether the gateway can send plaintext messages.
+    /// Whether this gateway can send web users' plaintext messages to the radio.
     pub(crate) supports_text: bool,
 }
 
-/// The web user who receives a radio's plaintext replies.
+/// The web user to whom a radio's plaintext replies are delivered. A reply is addressed to the
+/// gateway, so the relay must remember who wrote last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplyTarget {
     /// The web user's account name.
     pub(crate) account: String,
     /// Node number of the web user's virtual node.
     pub(crate) number: u32,
-    /// The gateway that transmitted the web user's message.
+    /// Node number of the gateway that transmitted the web user's plaintext message. Only replies
+    /// through this gateway go to the web user.
     pub(crate) gateway: u32,
-    /// Delivery time of the web user's message, in milliseconds since the Unix epoch.
+    /// Time at which the web user's plaintext message reached the radio, in milliseconds since the
+    /// Unix epoch.
     pub(crate) at_ms: u64,
 }
 
@@ -62,7 +68,7 @@ pub(crate) struct NodeUser {
     pub(crate) long_name: String,
     /// The radio's short name, at most 4 bytes.
     pub(crate) short_name: String,
-    /// The X25519 public key. Old radios have none.
+    /// The radio's X25519 public key, or `None` for an old radio that has no key.
     pub(crate) key: Option<[u8; 32]>,
 }
 
@@ -76,22 +82,24 @@ impl NodeUser {
 /// A radio's position, in units of 1e-7 degrees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GeoPosition {
-    /// Latitude, positive to the north.
+    /// Latitude in units of 1e-7 degrees. Positive values are north of the equator.
     pub(crate) latitude: i32,
     /// Longitude, positive to the east.
     pub(crate) longitude: i32,
 }
 
-/// The identity of a web user that is announced to radios.
+/// A web user's node number, name and public key. A gateway broadcasts them, so that radios can
+/// show the user's name and decrypt the user's messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SenderInfo {
     /// Node number of the web user's virtual node.
     pub(crate) number: u32,
     /// The sender's X25519 public key.
     pub(crate) key: [u8; 32],
-    /// The sender's name. In gateway jobs, it includes the web suffix.
+    /// The sender's name. In the copy that is queued at a gateway, a web user's name ends with the
+    /// suffix `[web]`.
     pub(crate) name: String,
-    /// The packet id to use for the announcement.
+    /// Id for the packet that broadcasts the sender's name and public key.
     pub(crate) announcement_id: u32,
 }
 
@@ -104,51 +112,57 @@ pub(crate) struct DeliveryRequest {
     pub(crate) account: String,
     /// The message's id within the sending account.
     pub(crate) message_id: String,
-    /// Mesh identity of the sender.
+    /// The node number, name and public key under which radios see the sender.
     pub(crate) sender: SenderInfo,
-    /// The message's packets. Later packets are fallbacks in case the radio cannot decrypt an
-    /// earlier one.
+    /// Alternative packets that each contain the whole message. The next packet is sent only if the
+    /// radio cannot decrypt the previous one.
     pub(crate) contents: Vec<PacketContent>,
     /// Maximum number of radios that may forward the packet.
     pub(crate) hops: u8,
 }
 
-/// The current phase of the delivery.
+/// How far the delivery of a message to a radio has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeliveryPhase {
-    /// The message waits for a gateway to transmit it.
+    /// The message is waiting until a gateway accepts it for transmission.
     #[serde(rename = "Waits")]
     Queued,
-    /// A gateway accepted the message, and the radio's acknowledgment is outstanding.
+    /// A gateway accepted the message for transmission, and the radio has not acknowledged it yet.
     #[serde(rename = "OnAir")]
     AwaitingAck,
-    /// The delivery has failed, but a late acknowledgment is still accepted.
+    /// The relay has stopped trying and reported the message as failed. If the radio still
+    /// acknowledges the message, it is marked as delivered.
     #[serde(rename = "Over")]
     Abandoned,
 }
 
-/// A delivery in progress. Stored in the radio's entity under its [`DeliveryId`].
+/// The state of a message that is being delivered to a radio. It is stored with the radio's data,
+/// under its [`DeliveryId`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingDelivery {
     /// The message to deliver.
     pub(crate) request: DeliveryRequest,
-    /// Index of the current packet in the request's `contents`.
+    /// Index in `request.contents` of the packet that is currently being sent. The index increases
+    /// when the radio reports an error for a packet.
     pub(crate) packet_index: usize,
-    /// Number of times that the current packet was transmitted.
+    /// Number of times that gateways have transmitted the packet at `packet_index`.
     pub(crate) attempts: u32,
     /// Time of the message's latest transmission, in milliseconds since the Unix epoch.
     pub(crate) transmitted_at_ms: Option<u64>,
-    /// The gateway that last transmitted the message. Cleared when an error is reported.
+    /// Node number of the gateway that last transmitted the message. Reset to `None` when a
+    /// delivery error is reported for the message.
     pub(crate) last_gateway: Option<u32>,
-    /// The current phase of the delivery.
+    /// Whether the message waits for a gateway, waits for the radio's acknowledgment, or has
+    /// failed.
     pub(crate) phase: DeliveryPhase,
-    /// Gateways that have a job for this delivery. The first one to transmit it cancels the others.
+    /// The gateways that have this message in their queue. When one gateway transmits the message,
+    /// it is removed from the queues of the others.
     pub(crate) assigned_gateways: Vec<u32>,
 }
 impl Row for PendingDelivery {}
 
-/// Identifies a delivery by the sender's node number, the first packet id and the radio's node
-/// number.
+/// Identifies a message that is being delivered to a radio. The fields are the sender's node
+/// number, the id of the message's first packet, and the radio's node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeliveryId(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 
@@ -175,38 +189,46 @@ pub(crate) fn node_entity(number: u32) -> EntityId {
     EntityId::new(NODE_KIND, &format!("{number:08x}")).expect("hex digits are a valid entity key")
 }
 
-/// A message to a mesh node's entity.
+/// An internal request or notification that updates the stored data of a mesh node, such as the
+/// messages being delivered to a radio.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeMessage {
-    /// Requests delivery of a message to this radio.
+    /// Asks for a message to be delivered to the radio that this entity represents.
     #[serde(rename = "Offer")]
     Deliver(DeliveryRequest),
-    /// A gateway accepted a packet. Carries the delivery id, gateway number and packet id.
+    /// A gateway accepted a message's packet for transmission. Holds the message's delivery id, the
+    /// gateway's node number and the packet id.
     Transmitted(DeliveryId, u32, u32),
-    /// A delivery's gateway timeout or acknowledgment timeout has passed.
+    /// The message with this delivery id has waited too long, either for a gateway or for the
+    /// radio's acknowledgment.
     #[serde(rename = "Due")]
     Timeout(DeliveryId),
-    /// A delivery has reached its maximum lifetime.
+    /// The time allowed for delivering the message with this delivery id has passed.
     Expired(DeliveryId),
-    /// The account that owns this virtual node was deleted.
+    /// The account that owns this mesh node number was deleted.
     #[serde(rename = "Left")]
     AccountDeleted,
-    /// The radio has not been heard for `RADIO_TTL`.
+    /// No gateway has received a packet from the radio for `RADIO_TTL`, so the radio's data can be
+    /// removed.
     #[serde(rename = "Silent")]
     ExpireRadio,
 }
 impl Row for NodeMessage {}
 
-/// Stores a delivery under its id.
+/// Stores the state of a message that is being delivered to the radio. The row key contains the
+/// delivery id.
 pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
     txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
-/// Returns the radio's deliveries whose hexadecimal sender number starts with `sender_prefix`.
+/// Returns the messages that are being delivered to the radio, filtered by sender. The sender's
+/// node number in hexadecimal must start with `sender_prefix`, so an empty prefix returns all
+/// messages.
 pub(crate) fn list_deliveries(
     txn: &mut Transaction<'_>,
     sender_prefix: &str,
 ) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
-    // '~' sorts after all hex digits, so the range covers every key with the prefix.
+    // Scan all row keys that start with the prefix. The range ends at '~', which sorts after every
+    // hexadecimal digit.
     txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
 }

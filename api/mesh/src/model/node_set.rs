@@ -1,15 +1,16 @@
-//! Sets of mesh node numbers, stored as row keys with 8 hexadecimal digits per number.
+//! Stored sets of mesh node numbers, such as blocklists. Each number is one row, whose key contains
+//! the number as 8 hexadecimal digits.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-/// Empty row that marks a node as a member of a set.
+/// A row without data. Its existence means that the node number in its key belongs to a `NodeSet`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow;
 impl Row for MemberRow {}
 
-/// A set of node numbers in an entity. Each member is a row whose key is this prefix plus the
-/// number.
+/// A stored set of mesh node numbers, such as a blocklist. The field is a key prefix. Each number
+/// in the set has one row, whose key is the prefix followed by the number.
 pub(crate) struct NodeSet(pub(crate) &'static str);
 
 impl NodeSet {
@@ -45,7 +46,8 @@ impl NodeSet {
 
     /// Returns all node numbers in the set, in ascending order.
     pub(crate) fn list(&self, txn: &mut Transaction<'_>) -> Result<Vec<u32>, TxnError> {
-        // '~' sorts after all hex digits, so the range covers every key with the prefix.
+        // Scan all row keys that start with the set's prefix. The range ends at '~', which sorts
+        // after every hexadecimal digit.
         let entries = txn.scan::<MemberRow>(self.0, format!("{}~", self.0), usize::MAX)?;
         Ok(entries
             .iter()

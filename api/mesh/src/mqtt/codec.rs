@@ -344,7 +344,8 @@ impl MqttCodec {
 
 /// Returns an upper bound on the encoded size of a publish.
 pub(super) fn max_encoded_len(publish: &Publish) -> usize {
-    // Fixed header, topic length, packet id and the empty properties of MQTT 5.
+    // Bytes that a PUBLISH packet needs besides its topic and payload: the fixed header (4), the
+    // topic length (2), the packet id (2) and the empty MQTT 5 properties (1).
     const OVERHEAD_BYTES: usize = 4 + 2 + 2 + 1;
     publish.topic.len() + publish.payload.len() + OVERHEAD_BYTES
 }
@@ -379,7 +380,8 @@ fn convert_publish(publish: types::Publish) -> Result<ClientPacket, DisconnectRe
 }
 
 fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, DisconnectReasonCode> {
-    // Radios treat the echo of their own publish as confirmation that it arrived.
+    // With MQTT 3.1.1, always send a client's own messages back to it. A radio takes this echo as
+    // confirmation that its message arrived.
     let options = |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: true };
     Ok(match packet {
         v3::Packet::Publish(publish) => convert_publish(*publish)?,
@@ -412,8 +414,8 @@ fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, DisconnectReasonCode> 
                 _ => convert_publish(*publish)?,
             }
         }
-        // Close the connection if the client rejects a downlink. The downlink is sent again after
-        // it reconnects.
+        // Close the connection if the gateway rejects a message from the server. The message is
+        // sent again after the gateway reconnects.
         v5::Packet::PublishAck(ack) if u8::from(ack.reason_code) >= 0x80 => {
             return Err(DisconnectReasonCode::UnspecifiedError);
         }

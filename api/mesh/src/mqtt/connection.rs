@@ -1,5 +1,5 @@
-//! The task that owns a gateway's socket. It reads into a thread-local buffer, so idle connections
-//! hold no buffers.
+//! The task that reads from and writes to a gateway's MQTT socket. All connections on a thread
+//! share one read buffer, so an idle connection needs no buffer of its own.
 
 use std::{
     future::{Future, poll_fn},
@@ -31,17 +31,18 @@ use super::{
 
 /// Maximum bytes per socket read, enough for a few packets from a radio.
 const READ_BUFFER_BYTES: usize = 4096;
-/// Steps that a connection takes before it yields its thread. A step handles up to 2,048 packets,
-/// and an ordinary packet takes about three steps.
+/// Maximum number of loop iterations that a connection runs before it lets other tasks use the
+/// thread. One iteration can handle up to 2,048 small MQTT packets. An ordinary packet needs about
+/// 3 iterations.
 const STEPS_PER_POLL: usize = 4;
 /// Timeout for the MQTT handshake. It is shorter than the 15 s that radios wait.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
-/// Maximum time that writes to a gateway may stall before the connection is closed.
+/// If no bytes can be written to a gateway's socket for this long, the connection is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for flushing the final packets and closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves MQTT on a connection until it closes.
+/// Runs the MQTT protocol with a gateway on an accepted connection, until the connection closes.
 pub(crate) fn serve(
     stream: Box<dyn Io>,
     connection: &ConnectionContext,
@@ -76,7 +77,8 @@ pub(super) fn run_connection(
         is_write_closed: false,
     };
     async move {
-        // Box the handshake future so that its memory is freed afterward.
+        // Put the handshake future on the heap, so that its memory is freed after the handshake
+        // instead of when the connection closes.
         let accepted =
             Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(&mut socket, peer, &registry))).await;
         if let Ok(Ok(Some(mut gateway))) = accepted
@@ -114,7 +116,8 @@ async fn handshake(
                 socket.write_buf.extend_from_slice(&CONNACK_UNSUPPORTED_PROTOCOL);
                 return Ok(None);
             }
-            // The client does not speak MQTT.
+            // The first bytes are not a valid MQTT CONNECT packet, so close the connection without
+            // a response.
             Err(_) => return Ok(None),
         }
     };
@@ -157,8 +160,9 @@ fn send_connack(codec: &mut MqttCodec, connect: &Connect, node: NodeNum, out: &m
     codec.encode_connack(ConnAck { keep_alive, assigned_client_id, receive_max }, out);
 }
 
-/// Moves packets between the socket, the session and the link until the connection ends. Polled
-/// manually, because `select!` would use 300 more bytes per gateway.
+/// Runs an authenticated gateway's connection until it ends. Passes packets between the socket, the
+/// MQTT session and the `GatewayLink`. The futures are polled by hand, because `select!` would use
+/// 300 more bytes per gateway.
 fn drive_session<'a>(
     socket: &'a mut BufferedSocket,
     GatewayConnection { session, link, guard }: &'a mut GatewayConnection,
@@ -182,15 +186,17 @@ fn drive_session<'a>(
                 Ok(None) => {}
                 Err(end) => return Poll::Ready(Ok(end)),
             }
-            // Apply subscription changes before requesting the next downlink.
+            // Report changed subscriptions before asking for the next message to send, so that the
+            // message matches the new subscriptions.
             if let Some(filters) = session.take_changed_filters() {
                 link.on_filters_changed(filters);
             }
             if reservation.try_resize(session.buffered_bytes() + socket.write_buf.len()).is_err() {
                 return Poll::Ready(Ok(CloseReason::ByServer(DisconnectReasonCode::ServerBusy)));
             }
-            // Check for drain and takeover first, so that a closing connection gets no new
-            // downlinks.
+            // First check whether the cluster node is draining or the gateway has opened a newer
+            // connection. In both cases this connection closes, so it must not get new messages to
+            // transmit.
             if drain_requested.poll_unpin(cx).is_ready() {
                 return Poll::Ready(Ok(CloseReason::ByServer(
                     DisconnectReasonCode::UseAnotherServer,
@@ -205,8 +211,8 @@ fn drive_session<'a>(
             {
                 session.complete_event(&mut socket.write_buf);
             } else if let Poll::Ready(progress) = socket.poll(session, cx) {
-                // Poll the socket before new downlinks, because a PUBACK may free a slot in the
-                // send window.
+                // Read from the socket before sending new messages. The number of unacknowledged
+                // messages is limited, and an incoming PUBACK may allow one more.
                 if progress == Progress::Eof {
                     session.on_client_closed();
                 }
@@ -248,9 +254,10 @@ struct BufferedSocket {
     write_buf: BytesMut,
     /// Whether all written bytes are flushed. TLS buffers records until a flush.
     is_flushed: bool,
-    /// The time since which writes have made no progress.
+    /// The time at which the socket stopped accepting output. `None` if writes are not blocked.
     stalled_since: Option<Instant>,
-    /// Whether writing has failed. Input that the client already sent is still read.
+    /// Whether a write to the socket has failed. The connection then still reads the data that the
+    /// client has already sent.
     is_write_closed: bool,
 }
 
@@ -259,7 +266,8 @@ impl BufferedSocket {
         self.stalled_since.map(|since| since + WRITE_TIMEOUT)
     }
 
-    /// Writes buffered output and reads input for the session. Returns `Ready` after any progress.
+    /// Writes buffered output to the socket, and passes input from the socket to `session`. Returns
+    /// `Ready` if any bytes were transferred or the connection ended.
     fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<Progress> {
         let has_written = match self.is_write_closed {
             true => false,
@@ -281,8 +289,8 @@ impl BufferedSocket {
         if has_written { Poll::Ready(Progress::Transferred) } else { Poll::Pending }
     }
 
-    /// Writes buffered output. Returns `Pending` if nothing was written, even when the buffer is
-    /// empty.
+    /// Writes buffered output to the socket. Returns `Pending` if no bytes were written, which
+    /// includes the case that there was nothing to write.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_written = false;
         while !self.write_buf.is_empty() {
@@ -305,7 +313,8 @@ impl BufferedSocket {
         if has_written { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    /// Passes received bytes to `on_data` and returns their count, or 0 at EOF.
+    /// Reads from the socket and passes the bytes to `on_data`. Returns the number of bytes read,
+    /// which is 0 at the end of the stream.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

@@ -32,7 +32,8 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 struct FakeBackend {
     events_tx: mpsc::UnboundedSender<String>,
     downlinks: Arc<Mutex<Vec<Downlink>>>,
-    /// Each notification completes one pending publish.
+    /// The fake backend does not finish handling a published message until the test sends a
+    /// notification here. One notification finishes one message.
     committed: Arc<Notify>,
 }
 
@@ -84,7 +85,8 @@ struct Harness {
     registry: Arc<SessionRegistry>,
     backend: Arc<FakeBackend>,
     events: mpsc::UnboundedReceiver<String>,
-    /// Signals that the cluster node is draining.
+    /// The test notifies this to simulate that the cluster node starts draining, which closes its
+    /// connections.
     drain: Arc<Notify>,
 }
 
@@ -139,7 +141,7 @@ async fn read_until_closed(mut client: DuplexStream) -> Vec<u8> {
 async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     let mut harness = Harness::new();
     let mut node = harness.connect();
-    // Send one byte at a time, as a poor connection might.
+    // Send the CONNECT packet one byte at a time, because a slow network may split it anywhere.
     for byte in NODE_CONNECT {
         node.write_all(&[*byte]).await.unwrap();
     }
@@ -153,7 +155,8 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     expect_bytes(&mut node, &publish("msh/2/e/PKI/!580e288e", b"sealed", Some(1), false)).await;
     node.write_all(&[0x40, 2, 0, 1]).await.unwrap();
     assert_eq!(harness.next_event().await, "taken 7");
-    // The PUBACK must wait for the commit, while pings still get responses.
+    // The server must not send the PUBACK until the backend has stored the published message. In
+    // the meantime, it must still respond to pings.
     let own_envelope = envelope(GATEWAY);
     node.write_all(&publish("msh/2/e/A/!a1b2c3d4", &own_envelope, Some(9), false)).await.unwrap();
     node.write_all(&[0xc0, 0]).await.unwrap();
@@ -161,7 +164,8 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     expect_bytes(&mut node, &[0xd0, 0]).await;
     harness.backend.committed.notify_one();
     expect_bytes(&mut node, &[0x40, 2, 0, 9]).await;
-    // The client goes idle until the keep-alive expires.
+    // The client sends nothing more. The server must close the connection after 1.5 times the
+    // keep-alive interval of 15 s.
     let start = Instant::now();
     assert!(read_until_closed(node).await.is_empty());
     assert_eq!(start.elapsed().as_millis() / 100, 225);
@@ -221,7 +225,8 @@ async fn client_that_never_reads_is_disconnected() {
     let mut node = harness.connect();
     node.write_all(NODE_CONNECT).await.unwrap();
     let pings = async {
-        // The client never reads responses, so the server eventually stops reading too.
+        // Send pings without reading the responses. When the server's output buffer is full, the
+        // server stops reading, and the client's writes block.
         let flood = [0xc0, 0].repeat(4096);
         while timeout(Duration::from_secs(1), node.write_all(&flood)).await.is_ok() {}
         let start = Instant::now();
@@ -231,7 +236,8 @@ async fn client_that_never_reads_is_disconnected() {
     assert!(pings.await <= Duration::from_secs(63));
 }
 
-/// More publishes than a connection can have pending at once.
+/// Number of messages that the test publishes. It is higher than the number of unprocessed messages
+/// that one connection buffers.
 const PUBLISH_COUNT: usize = 40;
 
 impl Harness {

@@ -15,7 +15,8 @@ use super::{
 const NODE_CONNECT: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
 const PHONE_CONNECT: &[u8] = b"\x10\x17\0\x04MQTT\x05\x02\0\x1e\0\0\x0a-!a1b2c3d4";
 
-/// Feeds `bytes` to a session in chunks. Returns the resulting events and the close reason.
+/// Passes `bytes` to a new MQTT session in chunks of `chunk_size`. Returns the events that the
+/// session produced, and the reason if the session closed.
 fn run_session(
     connect_packet: &[u8],
     bytes: &[u8],
@@ -47,7 +48,8 @@ fn run_session(
                     completed.push(work);
                     session.complete_event(&mut out);
                 }
-                // With no output pending, the session is not blocked and needs more input.
+                // The session has no event and produced no output, so it is waiting for more input.
+                // Continue with the next chunk.
                 Ok(None) if out.is_empty() => break,
                 Ok(None) => out.clear(),
             }

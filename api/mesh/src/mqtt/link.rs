@@ -1,4 +1,5 @@
-//! The interface between the MQTT endpoint and the rest of the frontend.
+//! The traits and types through which the MQTT server passes logins and messages to the rest of the
+//! mesh frontend.
 
 use std::{fmt, net::IpAddr, sync::Arc};
 
@@ -69,7 +70,8 @@ impl fmt::Debug for Login {
 /// The reason why a gateway's login is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoginError {
-    /// The user name or password is wrong. Phones then prompt the user and stop retrying.
+    /// The user name or password is wrong. After this error, the Meshtastic phone app asks its user
+    /// to correct the login and stops retrying.
     BadCredentials,
     /// The cluster is unavailable, or too many logins have failed. Radios retry after 30 s.
     Unavailable,
@@ -84,29 +86,32 @@ pub(crate) trait Authenticator: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>>;
 }
 
-/// The application side of a connected gateway. Dropped when the connection closes.
+/// The interface through which an MQTT connection passes a gateway's messages to the rest of the
+/// frontend, and gets the messages to send to the gateway. Dropped when the connection closes.
 pub(crate) trait GatewayLink: Send + Sync + 'static {
-    /// Handles a publish that the gateway made under its own id. The PUBACK is sent only after the
-    /// returned future completes.
+    /// Handles a message that the gateway published. The caller has checked that the message names
+    /// this gateway and no other. The PUBACK is sent only after the returned future completes.
     fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()>;
 
-    /// Handles a change of the gateway's subscriptions.
+    /// Called when the gateway's MQTT subscriptions change. `filters` contains all current
+    /// subscriptions.
     fn on_filters_changed(&self, filters: TopicFilters);
 
-    /// Waits for the next due envelope that matches the gateway's subscriptions. Each envelope is
-    /// returned once per connection. This method is cancel-safe.
+    /// Waits until a message that matches the gateway's subscriptions is ready to be sent, and
+    /// returns it. Each message is returned only once per connection. This method is cancel-safe.
     fn next_downlink(&self) -> BoxFuture<'_, Downlink>;
 
-    /// Handles the gateway's acknowledgment of the downlink `id`.
+    /// Called when the gateway has acknowledged the outgoing MQTT message (`Downlink`) with this
+    /// `id`.
     fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
 }
 
 /// A decoded publish from a gateway.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GatewayPublish {
-    /// An encoded envelope with a packet that the gateway heard.
+    /// A mesh packet that the gateway received, wrapped in an encoded Meshtastic envelope.
     Envelope(Bytes),
-    /// A plaintext message addressed to the gateway's own node.
+    /// A plaintext message that a radio sent to the gateway itself.
     Text(plaintext::InboundText),
     /// A delivery report for a plaintext message that the gateway sent.
     TextStatus(plaintext::TextStatus),
@@ -115,14 +120,18 @@ pub(crate) enum GatewayPublish {
 /// An MQTT message to send to a gateway.
 #[derive(Clone)]
 pub(crate) struct Downlink {
-    /// The id that is passed to [`GatewayLink::on_downlink_acked`].
+    /// Identifies this message. The id is passed to [`GatewayLink::on_downlink_acked`] when the
+    /// gateway acknowledges the message.
     pub(crate) id: u64,
-    /// The topic, as `…/2/e/{channel}/{sender}`. Its root is replaced by the gateway's own.
-    /// Plaintext messages use [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
+    /// The MQTT topic, in the form `…/2/e/{channel}/{sender}`. Before sending, the part before
+    /// `/2/e/` is replaced with the prefix that the gateway uses. The topic of a plaintext message
+    /// starts with [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
     pub(crate) topic: String,
-    /// The envelope or JSON document to transmit.
+    /// The body of the MQTT message: an encoded Meshtastic envelope, or a JSON document for a
+    /// plaintext message.
     pub(crate) payload: Bytes,
-    /// Whether to report the gateway's acknowledgment. If `false`, the message may be lost.
+    /// Whether the gateway should acknowledge this message, which causes a call to
+    /// `GatewayLink::on_downlink_acked`. If `false`, the message may be lost without notice.
     pub(crate) needs_ack: bool,
 }
 

@@ -1,6 +1,8 @@
-//! The MQTT session state machine. It does no I/O and is owned by the connection's task.
+//! The state machine of one gateway's MQTT session. It performs no I/O. The task that owns the
+//! socket calls it.
 //!
-//! A gateway's publishes and acknowledgments are processed one at a time, in order.
+//! The PUBLISH and PUBACK packets from a gateway are processed one at a time, in the order of
+//! arrival.
 
 use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 
@@ -20,16 +22,19 @@ use super::{
     topics::{Topic, TopicFilters},
 };
 
-/// Maximum unprocessed publishes per gateway. This matches the size of a radio's offline queue.
+/// Maximum number of messages from one gateway that wait to be processed. The value equals the
+/// number of messages that a radio buffers while it is disconnected.
 pub(super) const MAX_PENDING_UPLINKS: usize = 16;
-/// Maximum unacknowledged downlinks. A radio queues 16 packets and silently drops the rest.
+/// Maximum number of messages that were sent to a gateway and still wait for a PUBACK. The limit is
+/// low because a radio queues only 16 packets and silently drops any more.
 const MAX_IN_FLIGHT: usize = 4;
 /// Largest MQTT packet that a radio accepts. It never acknowledges larger ones. Phone proxies
 /// accept more.
 const MAX_NODE_PACKET_BYTES: usize = 1024;
 /// Size of buffered output at which the session stops reading from the gateway.
 const MAX_WRITE_BUFFER_BYTES: usize = 16 * 1024;
-/// Maximum keep-alive interval. Radios use 15 s and phones use 60 s.
+/// Longest MQTT keep-alive interval that the server accepts. For comparison, radios request 15 s
+/// and phones request 60 s.
 const MAX_KEEP_ALIVE_SECS: u16 = 1200;
 /// Time to wait for a PUBACK before resending. Radios normally respond within milliseconds.
 const PUBACK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,24 +46,27 @@ const MAX_PUBLISH_ATTEMPTS: u8 = 3;
 pub(super) enum CloseReason {
     /// The client sent DISCONNECT or closed the connection.
     ByClient,
-    /// The server closes the connection. MQTT 5 clients receive the reason.
+    /// The server is closing the connection for this reason. Only MQTT 5 clients are told the
+    /// reason.
     ByServer(DisconnectReasonCode),
 }
 
-/// Work that the caller must complete before the session returns another event.
+/// An event from the gateway that the caller must handle. The session returns the next event only
+/// after the caller has completed this one.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum SessionEvent {
-    /// The gateway published a valid message.
+    /// The gateway published an MQTT message that passed validation and must now be processed.
     Publish(GatewayPublish),
-    /// The gateway acknowledged the downlink with this id.
+    /// The gateway acknowledged the outgoing MQTT message (`Downlink`) with this id.
     DownlinkAcked(u64),
 }
 
-/// A received publish that awaits processing and acknowledgment.
+/// An MQTT message from the gateway that is not yet processed and acknowledged.
 struct PendingUplink {
     publish: Publish,
     ack_reason: PublishAckReason,
-    /// The decoded publish, or `None` if it is rejected or ignored.
+    /// The decoded content of the gateway's MQTT message. `None` if the message is rejected or
+    /// ignored.
     decoded: Option<GatewayPublish>,
 }
 
@@ -67,7 +75,7 @@ enum Task {
     DownlinkAcked(u64),
 }
 
-/// A downlink that awaits its PUBACK.
+/// An MQTT message that was sent to the gateway and for which no PUBACK has arrived yet.
 struct InFlightPublish {
     id: u64,
     publish: Publish,
@@ -75,30 +83,34 @@ struct InFlightPublish {
     deadline: Instant,
 }
 
-/// The MQTT session of an authenticated gateway.
+/// Protocol state of the MQTT connection of a gateway that has logged in.
 pub(super) struct MqttSession {
     codec: MqttCodec,
     gateway: NodeNum,
     max_packet_bytes: usize,
     max_in_flight: usize,
     filters: TopicFilters,
-    /// Whether the filters changed since the caller last took them.
+    /// Whether the gateway's subscriptions have changed since the last call to
+    /// `take_changed_filters`.
     filters_changed: bool,
     /// Received bytes that are not decoded yet.
     input: BytesMut,
     tasks: VecDeque<Task>,
-    /// Whether the caller is processing the first entry of `tasks`.
+    /// Whether the first entry of `tasks` was returned to the caller as an event, and the caller
+    /// has not called `complete_event` yet.
     is_processing: bool,
     in_flight: VecDeque<InFlightPublish>,
     last_packet_id: u16,
     idle_timeout: Duration,
     last_received_at: Instant,
-    /// The reason to close the session once all earlier publishes are processed.
+    /// Why the session will close, if it is closing. The session closes only after it has processed
+    /// all messages that it received earlier.
     close_reason: Option<CloseReason>,
 }
 
-/// Returns the effective keep-alive in seconds, and the value for the CONNACK if it differs from
-/// `requested`.
+/// Chooses the MQTT keep-alive interval for a client that asked for `requested` seconds. Returns
+/// the chosen interval, and the value to send in the CONNACK. The second value is `None` if the
+/// request is accepted unchanged.
 pub(super) fn negotiate_keep_alive(requested: u16) -> (u16, Option<u16>) {
     let effective =
         if requested == 0 { MAX_KEEP_ALIVE_SECS } else { requested.min(MAX_KEEP_ALIVE_SECS) };
@@ -131,26 +143,30 @@ impl MqttSession {
             is_processing: false,
             in_flight: VecDeque::new(),
             last_packet_id: 0,
-            // The MQTT specification allows 1.5 times the keep-alive interval.
+            // The MQTT specification lets a client stay silent for 1.5 times the keep-alive
+            // interval before the server disconnects it.
             idle_timeout: Duration::from_secs(seconds.into()) * 3 / 2,
             last_received_at: now,
             close_reason: None,
         }
     }
 
-    /// Returns `true` if the session can accept more input, given the unwritten output in `out`.
+    /// Returns `true` if the session can accept more bytes from the socket. `out` is the output
+    /// that is not written to the socket yet. If `out` is too large, the session accepts no input.
     pub(super) fn wants_input(&self, out: &BytesMut) -> bool {
         self.tasks.len() < MAX_PENDING_UPLINKS
             && out.len() < MAX_WRITE_BUFFER_BYTES
             && self.close_reason.is_none()
     }
 
-    /// Returns `true` if the gateway has a subscription and room for another downlink.
+    /// Returns `true` if another message can be sent to the gateway. The gateway must have a
+    /// subscription, and must be below its limit of unacknowledged messages.
     pub(super) fn can_send(&self) -> bool {
         !self.filters.is_empty() && self.in_flight.len() < self.max_in_flight
     }
 
-    /// Returns the gateway's subscriptions if they changed since the last call.
+    /// Returns the gateway's MQTT subscriptions if they have changed since the last call, and
+    /// `None` otherwise.
     pub(super) fn take_changed_filters(&mut self) -> Option<TopicFilters> {
         std::mem::take(&mut self.filters_changed).then(|| self.filters.clone())
     }
@@ -169,12 +185,13 @@ impl MqttSession {
         self.input.extend_from_slice(bytes);
     }
 
-    /// Records that the gateway will send no more input.
+    /// Records that the gateway has disconnected or closed its side of the socket.
     pub(super) fn on_client_closed(&mut self) {
         self.close_reason.get_or_insert(CloseReason::ByClient);
     }
 
-    /// Decodes buffered input until it runs out or the session is full.
+    /// Decodes MQTT packets from the input buffer. Stops when no complete packet is left or when
+    /// the session cannot accept more input.
     fn decode_input(&mut self, out: &mut BytesMut, now: Instant) {
         while self.wants_input(out) {
             match self.codec.decode(&mut self.input) {
@@ -187,7 +204,7 @@ impl MqttSession {
             }
         }
         if self.input.is_empty() {
-            // Free the buffer so that an idle connection holds no memory for it.
+            // Free the empty input buffer, so that an idle connection does not keep its memory.
             self.input = BytesMut::new();
         }
     }
@@ -199,7 +216,8 @@ impl MqttSession {
                 self.tasks.push_back(Task::Uplink(PendingUplink { publish, ack_reason, decoded }));
             }
             ClientPacket::PubAck(id) => {
-                // Ignore an unknown packet id. It is the second PUBACK for a retransmitted publish.
+                // Ignore a PUBACK with an unknown packet id. If the server sent a message twice,
+                // the gateway may acknowledge it twice.
                 if let Some(index) = self
                     .in_flight
                     .iter()
@@ -228,8 +246,9 @@ impl MqttSession {
         }
     }
 
-    /// Returns the PUBACK reason and the decoded publish, if it should be processed. The topic,
-    /// payload and login must all name the same gateway.
+    /// Validates an MQTT message from the gateway. Returns the reason code for the PUBACK, and the
+    /// decoded message if it should be processed. The gateway id in the topic and in the payload
+    /// must be the id that the gateway logged in with.
     fn validate_publish(&self, publish: &Publish) -> (PublishAckReason, Option<GatewayPublish>) {
         let payload = &publish.payload;
         let parsed = match Topic::parse(&publish.topic) {
@@ -287,7 +306,9 @@ impl MqttSession {
         Ok(None)
     }
 
-    /// Completes the current event. For a publish, writes its PUBACK and echo.
+    /// Marks the event that `next_event` returned as handled. If the event was a message from the
+    /// gateway, writes the PUBACK, and sends the message back to the gateway if it subscribes to
+    /// the topic.
     pub(super) fn complete_event(&mut self, out: &mut BytesMut) {
         self.is_processing = false;
         if let Some(Task::Uplink(uplink)) = self.tasks.pop_front() {
@@ -304,8 +325,9 @@ impl MqttSession {
         }
     }
 
-    /// Echoes a publish, which a radio treats as confirmation of receipt. The echo uses QoS 0
-    /// because losing it is harmless.
+    /// Sends a message back to the gateway that published it, if the gateway subscribes to the
+    /// topic. A radio takes this echo as confirmation that its message arrived. The echo uses QoS
+    /// 0, because losing it is harmless.
     fn echo(&mut self, publish: Publish, out: &mut BytesMut) {
         let should_echo =
             self.filters.options_for(&publish.topic).is_some_and(|options| options.echo);
@@ -315,17 +337,19 @@ impl MqttSession {
         }
     }
 
-    /// Sends a downlink, which should match the gateway's current subscriptions.
+    /// Sends an MQTT message to the gateway. The message is dropped if it matches none of the
+    /// gateway's current subscriptions.
     pub(super) fn send(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) {
         let (id, needs_ack) = (downlink.id, downlink.needs_ack);
         if !self.publish_downlink(downlink, out, now) && needs_ack {
-            // No PUBACK will arrive, so complete the downlink now. Otherwise it would hold its slot
-            // forever.
+            // No PUBACK will arrive for this message, so report it as acknowledged now. Otherwise
+            // it would count toward the limit of unacknowledged messages forever.
             self.tasks.push_back(Task::DownlinkAcked(id));
         }
     }
 
-    /// Writes a downlink if possible. Returns `true` if a PUBACK is expected.
+    /// Writes a PUBLISH packet for the gateway to `out`. Writes nothing if the message matches no
+    /// subscription or is too large. Returns `true` if the gateway is expected to send a PUBACK.
     fn publish_downlink(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
         let Some((topic, options)) = self.filters.resolve_topic(&downlink.topic) else {
             return false;
@@ -335,7 +359,8 @@ impl MqttSession {
         let packet_id = requires_ack.then(|| self.next_packet_id());
         let publish = Publish { topic, payload, packet_id, dup: false };
         if max_encoded_len(&publish) > self.max_packet_bytes {
-            // Valid messages from radios and web users never reach this size.
+            // This should not happen, because valid messages from radios and web users are smaller
+            // than a gateway's packet size limit.
             tracing::warn!("dropping envelope that exceeds the gateway's packet size limit");
             return false;
         }
@@ -375,19 +400,22 @@ impl MqttSession {
             if self.wants_input(out) {
                 return Err(CloseReason::ByServer(DisconnectReasonCode::KeepAliveTimeout));
             }
-            // The server had paused reading, so the silence is not the client's fault.
+            // The server had stopped reading from the socket, so the client may not be idle.
+            // Restart the keep-alive timer instead of disconnecting.
             self.last_received_at = now;
         }
         for in_flight in self.in_flight.iter_mut().filter(|in_flight| now >= in_flight.deadline) {
             if in_flight.attempts == MAX_PUBLISH_ATTEMPTS {
-                // Later downlinks would stall too. Close the connection so that the gateway
+                // The gateway did not acknowledge this message after all attempts, and later
+                // messages would fail in the same way. Close the connection, so that the gateway
                 // reconnects.
                 return Err(CloseReason::ByServer(DisconnectReasonCode::UnspecifiedError));
             }
             in_flight.attempts += 1;
             in_flight.deadline = now + PUBACK_TIMEOUT;
-            // MQTT 5 forbids resending on a live connection. With output still buffered, a resend
-            // would not help.
+            // Resend the unacknowledged message, except in two cases. MQTT 5 forbids resending on
+            // the same connection. And if earlier output is not written yet, another copy would not
+            // help.
             if !self.codec.is_v5() && out.is_empty() {
                 let retransmit = Publish { dup: true, ..in_flight.publish.clone() };
                 self.codec.encode_publish(retransmit, out);

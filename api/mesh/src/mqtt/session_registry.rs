@@ -1,5 +1,5 @@
-//! Allows one MQTT connection per gateway. A new connection closes the previous one, which may be
-//! dead but not yet detected.
+//! Ensures that each gateway has only one MQTT connection to this cluster node. A new connection
+//! closes the previous one, which may have broken without the server noticing.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -21,7 +21,8 @@ pub(crate) struct SessionRegistry {
 }
 
 struct SessionEntry {
-    /// Dropped when the gateway reconnects, which signals the old connection to close.
+    /// This sender is dropped when the same gateway opens a new connection. The old connection
+    /// detects the drop and closes.
     _takeover_tx: oneshot::Sender<()>,
     generation: u64,
 }
@@ -42,7 +43,8 @@ impl SessionRegistry {
     }
 }
 
-/// A gateway's registration in the session registry, removed on drop.
+/// A guard that keeps a gateway's connection registered in the `SessionRegistry`. Dropping the
+/// guard removes the registration.
 pub(super) struct SessionGuard {
     registry: Arc<SessionRegistry>,
     gateway: NodeNum,

@@ -105,8 +105,8 @@ impl TestSession {
         let (mut out, mut packets) = (self.out.split(), Vec::new());
         while !out.is_empty() {
             let packet = v5::Packet::decode(&out).unwrap().unwrap();
-            // Use the length from the header, because the server does not always use the shortest
-            // encoding.
+            // Take the packet's length from its header. Encoding the packet again could give a
+            // different length, because the server does not always use the shortest encoding.
             let length = usize::from(out[1]);
             assert!(length < 128);
             let _ = out.split_to(2 + length);
@@ -128,7 +128,8 @@ fn publish_is_forwarded_and_echoed_when_subscribed() {
         Ok(vec![SessionEvent::Publish(GatewayPublish::Envelope(own_envelope.clone()))])
     );
     assert_eq!(node.out.split(), sent, "the publish should be echoed unchanged");
-    // The gateway is not subscribed to this channel, so there is no echo.
+    // The gateway does not subscribe to the channel `Other`, so the server does not send this
+    // message back to it.
     let sent = publish("msh/EU_868/2/e/Other/!a1b2c3d4", &own_envelope, None, false);
     assert_eq!(
         node.process(&sent),
@@ -159,7 +160,8 @@ fn publish_for_another_gateway_is_not_forwarded() {
         assert_eq!(events.len(), usize::from(is_forwarded), "{topic}");
         let v5::Packet::Puback(ack) = phone.take_v5_packets().remove(0) else { panic!("{topic}") };
         assert_eq!((ack.pid.value(), ack.reason_code as u8), (9, code), "{topic}");
-        // MQTT 3.1.1 cannot reject a publish, so it always gets a plain PUBACK.
+        // MQTT 3.1.1 has no way to reject a published message, so a client with that version gets a
+        // normal PUBACK in every case.
         let mut node = TestSession::new(NODE_CONNECT);
         node.process(&publish(topic, payload, Some(9), false)).unwrap();
         assert_eq!(&node.out.split()[..], [0x40, 2, 0, 9], "{topic}");
@@ -225,7 +227,8 @@ fn undeliverable_downlink_completes_immediately() {
     let downlink = Downlink { id: 7, topic, payload, needs_ack: true };
     node.session.send(downlink, &mut node.out, node.now);
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(7)]));
-    // A downlink without a matching subscription also completes immediately.
+    // A message that matches none of the gateway's subscriptions is also reported as acknowledged
+    // immediately.
     node.send_downlink(8, "PKI");
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(8)]));
 }

@@ -9,36 +9,43 @@ use heliograph_mesh_wire::{
     plaintext::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
 };
 
-/// Maximum filters per gateway. A radio needs 8 for its channels and 1 for encrypted direct
-/// messages.
+/// Maximum number of MQTT topic filters that one gateway can subscribe to. A radio needs 8 filters
+/// for its channels and 1 for encrypted direct messages.
 const MAX_FILTERS: usize = 32;
-/// Maximum length of a filter. A radio's topic root has at most 31 bytes.
+/// Maximum length of an MQTT topic filter. This is enough for any radio, because the configurable
+/// prefix of its topics has at most 31 bytes.
 const MAX_FILTER_BYTES: usize = 128;
 /// The part of an envelope topic between the root and the channel name.
 const ENVELOPE_INFIX: &str = "/2/e/";
-/// Topics that current or older firmware also publishes to, such as JSON copies and online status.
+/// Messages are ignored if their topic contains one of these strings. Current or older radio
+/// firmware uses these topics for data that the relay does not need, such as JSON copies of packets
+/// and online status.
 const IGNORED_INFIXES: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
 const MAP_SUFFIX: &str = "/2/map/";
 /// Topic root of radios with factory settings and no region.
 const DEFAULT_ROOT: &str = "msh";
 
-/// First topic levels, including wildcards, that are accepted in any filter.
+/// An MQTT topic filter is accepted if its first level (the part before the first `/`) is one of
+/// these values. Other filters must contain `VERSION_INFIX`.
 const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
-/// The version level that appears in every Meshtastic topic, regardless of its root.
+/// The protocol version in an MQTT topic. Every Meshtastic topic contains this string after its
+/// configurable prefix.
 const VERSION_INFIX: &str = "/2/";
 
-/// The kind of topic that a gateway publishes to.
+/// The kind of message that a gateway publishes, as determined from the MQTT topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// A packet heard by the gateway that the topic names.
+    /// The topic for mesh packets that a gateway received. Holds the gateway's node number, which
+    /// is part of the topic.
     Envelope(NodeNum),
     /// A Meshtastic map report.
     Map,
-    /// A plaintext message addressed to the gateway's own node.
+    /// The topic for plaintext messages that a radio sent to the gateway itself.
     Text,
     /// A delivery report for a plaintext message that the gateway sent.
     TextStatus,
-    /// A known Meshtastic topic that the relay does not use.
+    /// A valid Meshtastic topic whose messages the relay does not need. Such messages are accepted
+    /// and discarded.
     Ignored,
 }
 
@@ -62,22 +69,23 @@ impl Topic {
 /// The reason why a subscription is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeError {
-    /// The filter is malformed or too long.
+    /// The MQTT topic filter is malformed or too long.
     InvalidFilter,
     /// Shared subscriptions (`$share/`) are not supported.
     SharedSubscription,
-    /// The filter cannot match any mesh topic.
+    /// The MQTT topic filter cannot match any topic that Meshtastic radios or bridges use.
     NotMeshTopic,
     /// The gateway has the maximum number of filters.
     TooManyFilters,
 }
 
-/// Options of one MQTT subscription.
+/// How the server delivers the messages that match one MQTT subscription of a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SubscriptionOptions {
-    /// Whether messages on this subscription use QoS 1.
+    /// Whether the gateway must acknowledge messages that match this subscription (MQTT QoS 1).
     pub(crate) requires_ack: bool,
-    /// Whether the gateway receives its own publishes.
+    /// Whether messages that the gateway publishes are sent back to it when they match this
+    /// subscription.
     pub(crate) echo: bool,
 }
 
@@ -117,8 +125,9 @@ impl TopicFilters {
         Ok(())
     }
 
-    /// Returns `true` if the gateway subscribes to plaintext messages for all radios. A catch-all
-    /// filter such as `#` does not count.
+    /// Returns `true` if the gateway subscribes to the topics of outgoing plaintext messages for
+    /// all target radios. The subscription must name these topics explicitly. A general wildcard
+    /// filter such as `#` is not enough.
     pub(crate) fn accepts_text(&self) -> bool {
         let wildcard = format!("{OUTBOUND_TOPIC_PREFIX}+");
         self.0.iter().any(|(filter, _)| {
@@ -126,16 +135,19 @@ impl TopicFilters {
         })
     }
 
-    /// Returns `true` if the gateway subscribes to encrypted messages and to `channel`, which
-    /// carries announcements and acknowledgments.
+    /// Returns `true` if the gateway can transmit encrypted messages. For that, it must subscribe
+    /// to the topic of encrypted messages and to the topic of `channel`. The channel is needed for
+    /// senders' public keys and for acknowledgments.
     pub(crate) fn accepts_encrypted(&self, channel: &str) -> bool {
-        // Use `+` as the sender, so that only filters that accept any sender match.
+        // Test with a topic whose last level, the sender's id, is `+`. Only a filter with a
+        // wildcard for the sender matches such a topic.
         let accepts =
             |channel| self.resolve_topic(&format!("{ENVELOPE_INFIX}{channel}/+")).is_some();
         accepts(PKI_CHANNEL) && accepts(channel)
     }
 
-    /// Returns the gateway's topic root, if one of its filters contains it.
+    /// Returns the prefix of the gateway's MQTT topics, such as `msh/EU_868`. The prefix is taken
+    /// from the gateway's subscriptions. Returns `None` if no subscription contains one.
     pub(crate) fn root(&self) -> Option<&str> {
         self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0))
     }
@@ -157,8 +169,9 @@ impl TopicFilters {
         })
     }
 
-    /// Rewrites `topic` with the gateway's own root, which phones check. Returns `None` if no
-    /// subscription matches.
+    /// Returns the topic to use for a message to this gateway, and the options of the matching
+    /// subscription. The topic's prefix is replaced with the prefix that the gateway uses, because
+    /// the phone app checks it. Returns `None` if no subscription matches.
     pub(super) fn resolve_topic(&self, topic: &str) -> Option<(String, SubscriptionOptions)> {
         if topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
             return self.options_for(topic).map(|options| (topic.to_owned(), options));
@@ -197,7 +210,8 @@ fn matches(filter: &str, topic: &str) -> bool {
     let mut topic = topic.split('/');
     for level in filter.split('/') {
         match (level, topic.next()) {
-            // `#` also matches the parent level.
+            // The wildcard `#` matches even if the topic has no more levels. For example, `a/#`
+            // matches `a`.
             ("#", _) => return true,
             ("+", Some(_)) => {}
             (level, Some(other)) if level == other => {}

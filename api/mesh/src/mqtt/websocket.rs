@@ -13,7 +13,8 @@ pub(crate) const PATH: &str = "/mqtt";
 /// Maximum WebSocket message size. One message can hold several MQTT packets, all of them small.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 
-/// Returns the WebSocket settings for MQTT. The MQTT session handles idle timeouts.
+/// Returns the settings for WebSocket connections that carry MQTT. The MQTT session, not the
+/// WebSocket layer, disconnects idle clients.
 pub(crate) fn config() -> WebSocketConfig {
     WebSocketConfig {
         max_message_bytes: MAX_MESSAGE_BYTES,
@@ -40,7 +41,8 @@ pub(super) fn tunnel(
     let mut buffer_reservation = reservation.budget().reservation();
     let peer = Box::new(peer);
     let serve = |pipe| async move {
-        // The WebSocket layer handles draining, so this drain future never completes.
+        // Pass a drain signal that never fires. When the cluster node drains, the WebSocket layer
+        // closes the connection.
         run_connection(Box::new(pipe), peer, registry, reservation, Box::pin(pending())).await;
     };
     // MQTT packets need not align with WebSocket message boundaries.

@@ -15,8 +15,9 @@ use crate::{
 
 /// Time to wait for a gateway before marking the message as delayed and trying another gateway.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Sightings within this period count as equally recent, because each gateway records a radio only
-/// every 5 minutes.
+/// When gateways are ranked, those that received a packet from the radio within the same period of
+/// this length count as equally recent. A finer comparison would be meaningless, because a gateway
+/// records a reception only every 5 minutes.
 const RECENCY_BUCKET: Duration = Duration::from_secs(10 * 60);
 /// Step size for comparing signal-to-noise ratios. Smaller differences are normal variation between
 /// packets.
@@ -33,8 +34,9 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     sightings
 }
 
-/// Assigns the delivery to the best gateway that does not have it yet. Each retry starts with the
-/// next gateway, because a radio link may work in only one direction.
+/// Queues the message at the best gateway that does not have it in its queue yet. Each
+/// retransmission starts with a different gateway, because a gateway that can receive from a radio
+/// cannot always reach it.
 pub(super) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
@@ -56,7 +58,7 @@ pub(super) fn assign_next_gateway(
     store_delivery(txn, delivery);
 }
 
-/// Sends a transmit job for the delivery to `gateway`.
+/// Adds the message's current packet to the transmit queue of `gateway`.
 pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
     let mut sender = delivery.request.sender.clone();
     if delivery.request.account != SERVICE_ACCOUNT {
@@ -68,7 +70,8 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         sender,
         content: delivery.request.contents[delivery.packet_index].clone(),
         hop_limit: delivery.request.hops,
-        // The previous packet may have failed because the radio did not have the sender's key.
+        // Before every packet except the first, broadcast the sender's public key again. The
+        // previous packet may have failed because the radio did not have that key.
         needs_announcement: delivery.packet_index > 0,
     };
     txn.send_to_entity(&gateway_entity(gateway), &GatewayMessage::Transmit(job));
@@ -90,8 +93,8 @@ mod tests {
             (vec![sighting(1, 0, 0, -15.0), sighting(2, 4, 0, 8.0)], [2, 1]),
             (vec![sighting(1, 0, 0, 6.5), sighting(2, 4, 0, 8.0)], [1, 2]),
             (vec![sighting(1, 0, 2, 8.0), sighting(2, 4, 0, -3.0)], [2, 1]),
-            // An old sighting ranks lower despite its better link, because the radio may have
-            // moved.
+            // Gateway 2 has the better signal, but last received from the radio an hour ago. It
+            // ranks lower, because the radio may have moved since.
             (vec![sighting(1, 0, 2, -15.0), sighting(2, 60, 0, 8.0)], [1, 2]),
         ] {
             let order: Vec<_> =

@@ -14,10 +14,11 @@ use crate::model::{
 /// Number of command packet ids remembered per radio to detect replays.
 const MAX_REMEMBERED_COMMANDS: usize = 32;
 
-/// Applies a radio user's command once per packet id. Returns `false` if the radio now blocks all
-/// web users.
+/// Applies a STOP or START command from a radio to that radio's blocklist. A repeated packet id has
+/// no effect. Returns `false` if the radio now blocks all web users.
 ///
-/// `is_authenticated` means that the command was encrypted, so no gateway can have forged it.
+/// `is_authenticated` means that the command was end-to-end encrypted, so no gateway can have
+/// forged it.
 pub(crate) fn apply_command(
     txn: &mut Transaction<'_>,
     packet_id: u32,
@@ -53,7 +54,7 @@ fn apply_block_change(
             }
         }
         Some(BlockChange::Block(number)) => {
-            // If the blocklist is full, block all web users instead.
+            // If the radio's blocklist has no room for this web user, block all web users instead.
             let number = if BLOCKED_NODES.insert(txn, number, MAX_BLOCKED_NODES - 1)? {
                 number
             } else {

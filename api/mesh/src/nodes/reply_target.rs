@@ -1,4 +1,5 @@
-//! Routes plaintext replies. A radio addresses them to the gateway and cannot name a web user.
+//! Decides which web user receives a radio's plaintext reply. The radio sends such a reply to the
+//! gateway, so the reply itself does not name a web user.
 
 use std::time::Duration;
 
@@ -9,11 +10,13 @@ use crate::model::{
     node::{NodeRow, ReplyTarget},
 };
 
-/// Time after a plaintext delivery in which the radio's replies go to that message's sender.
+/// How long after a web user's plaintext message reached a radio the radio's plaintext replies are
+/// delivered to that user.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the web user that a radio replies to through `gateway`, and whether to deliver the
-/// reply. Replies are not delivered after the reply window or to a blocked user.
+/// Returns the web user whose plaintext message last reached this radio, if that message went
+/// through `gateway`. Also returns whether a reply should be delivered to the user. That value is
+/// `false` if `REPLY_WINDOW` has passed or if the radio has blocked the user.
 pub(crate) fn find_reply_target(
     txn: &mut Transaction<'_>,
     gateway: u32,

@@ -27,7 +27,7 @@ const MAX_CONCURRENT_READS: usize = 8;
 /// Cache lifetime of the list of radios.
 const NODE_LIST_TTL: Duration = Duration::from_secs(2);
 
-/// Information about a radio, merged from all gateways that hear it.
+/// Information about a radio, combined from all gateways in its range.
 struct RadioSummary {
     user: NodeUser,
     last_heard_ms: u64,
@@ -56,7 +56,8 @@ impl NodeService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         self.auth.authorize(ctx).await?;
-        // Hold the lock while refreshing, so that concurrent requests share one refresh.
+        // Hold the lock while rebuilding the cached list of radios, so that concurrent requests
+        // wait for the result instead of each rebuilding the list.
         let mut cache = self.node_list_cache.lock().await;
         let nodes = match &*cache {
             Some((cached_at, nodes)) if cached_at.elapsed() < NODE_LIST_TTL => Arc::clone(nodes),
@@ -95,7 +96,8 @@ impl NodeService {
                     supports_text,
                 };
                 let node = nodes.entry(number).or_insert(summary);
-                // Prefer the position from the most recent sighting.
+                // If several gateways know the radio's position, prefer the gateway that received a
+                // packet from the radio most recently.
                 if node.position.is_none() || last_heard_ms > node.last_heard_ms {
                     node.position = neighbor.position.or(node.position);
                 }

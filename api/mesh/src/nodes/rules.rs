@@ -1,7 +1,8 @@
 //! Delivery of messages to a radio.
 //!
-//! A message is queued at gateways that hear the radio. The first available gateway transmits it,
-//! and it is retried until the radio acknowledges it or the attempts run out.
+//! A message is queued at gateways that are in range of the radio. The first available gateway
+//! transmits the message. The message is sent again until the radio acknowledges it or the maximum
+//! number of attempts is reached.
 
 use std::time::Duration;
 
@@ -30,27 +31,32 @@ use crate::{
 /// harassment.
 const MAX_SENDS_PER_WINDOW: usize = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
-/// Maximum number of pending deliveries per radio.
+/// Maximum number of messages to one radio whose delivery can be in progress at the same time.
 const MAX_PENDING_DELIVERIES: usize = 50;
-/// Number of pending deliveries at which the service node stops replying to a radio, because the
-/// commands may be forged.
+/// If this many messages are waiting for a radio, the relay stops replying to that radio's STOP and
+/// START commands. The commands may be forged, and the replies would then fill the radio's queue.
 const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
 /// Time after which an undelivered message expires.
 const DELIVERY_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time to wait for a radio's acknowledgment. Over 7 hops, it takes about 30 s.
 const ACK_TIMEOUT: Duration = Duration::from_secs(40);
-/// Acknowledgment timeout for plaintext, which the gateway's radio retries 3 times. The relay does
-/// not retry, because the user would see duplicates.
+/// Time to wait for a radio to acknowledge a plaintext message. During this time, the gateway
+/// itself retries the message 3 times. The relay does not retry a plaintext message, because the
+/// recipient would see duplicates.
 const PLAINTEXT_ACK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// Maximum transmissions of one packet. Radios also use 3 attempts.
 const MAX_ATTEMPTS: u32 = 3;
-/// Maximum number of gateways remembered per radio and tried for one message.
+/// Maximum number of gateways that are stored as being in range of one radio. A message to the
+/// radio is tried only through these gateways.
 const MAX_GATEWAYS_PER_RADIO: usize = 4;
-/// Time between resending a job to all assigned gateways, which may have been full or offline.
+/// Interval at which a waiting message is sent again to all gateways that were chosen for it. A
+/// gateway may have been offline, or may have dropped the message because its queue was full.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Time that an already transmitted message waits for a gateway to retransmit it.
+/// Maximum time that a message waits for a gateway to transmit it again, after an earlier
+/// transmission was not acknowledged. Then the message fails.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Time that a radio is remembered after it was last heard. Its blocklist is kept beyond that.
+/// How long a radio's data is kept after a gateway last received a packet from it. The list of web
+/// users that the radio has blocked is kept even after this time.
 const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// Routing error codes, as defined by the Meshtastic protocol.
 const PKI_UNKNOWN_KEY: u32 = 35;
@@ -60,20 +66,22 @@ const MAX_RETRANSMIT: u32 = 5;
 /// Error from claiming a node number for a virtual node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ClaimError {
-    /// The number belongs to another account or to a radio.
+    /// The mesh node number already belongs to another account or to a radio.
     #[error("the node number is already in use")]
     Taken,
-    /// The transaction failed.
+    /// The storage transaction for reserving the node number failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// The sender of the packet that a radio's routing status refers to.
+/// Who sent the packet that a delivery report (an acknowledgment or an error) refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacketOrigin {
-    /// The web user with node `number`. `via_gateway` is the gateway that received the status.
+    /// The web user with node number `number` sent the packet, encrypted. `via_gateway` is the
+    /// gateway that received the radio's delivery report.
     WebUser { number: u32, via_gateway: u32 },
-    /// The gateway with this number, which sent the packet as plaintext.
+    /// The gateway with this node number sent the packet under its own identity, because the
+    /// message is plaintext.
     Gateway(u32),
 }
 
@@ -100,17 +108,20 @@ pub(super) fn is_sender_blocked(
     Ok(request.account != SERVICE_ACCOUNT && is_blocked(txn, request.sender.number)?)
 }
 
-/// The pinned identity of a radio.
+/// The identity that is stored for a radio. It holds the first public key that the radio announced,
+/// which later announcements cannot replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RadioIdentity {
     /// The radio's X25519 public key, if known.
     pub(crate) key: Option<[u8; 32]>,
 }
 
-/// Records that a gateway heard this node. Returns `None` for a virtual node, which no radio may
-/// impersonate.
+/// Records that a gateway received a packet from this radio, and returns the radio's stored
+/// identity. Returns `None` if the node number belongs to an account, because no radio may
+/// impersonate an account.
 ///
-/// The radio's first key is pinned, because anyone with the channel key can forge node info.
+/// The first public key that the radio announces is never replaced, because anyone with the channel
+/// key can forge an announcement.
 pub(crate) fn record_heard(
     txn: &mut Transaction<'_>,
     payload: &UplinkPayload,
@@ -118,7 +129,8 @@ pub(crate) fn record_heard(
 ) -> Result<Option<RadioIdentity>, TxnError> {
     let existing: Option<NodeRow> = txn.get("")?;
     if existing.is_none() && !matches!(payload, UplinkPayload::NodeInfo(_)) {
-        // Store nothing until node info arrives, because node numbers are easy to forge.
+        // Store nothing about an unknown radio until it announces its name and key, because the
+        // sender's number in a packet is easy to forge.
         return Ok(Some(RadioIdentity { key: None }));
     }
     let mut node = existing.unwrap_or_default();
@@ -135,7 +147,8 @@ pub(crate) fn record_heard(
     let is_gateway = node.heard_by.iter().any(is_self_report);
     let has_other_key =
         |existing: &NodeUser, user: &NodeUser| existing.key.is_some() && existing.key != user.key;
-    // Other gateways may report a gateway without its name. Such reports must not erase the name.
+    // If this radio is a gateway, other gateways may report it without its name. Such a report must
+    // not erase the stored name.
     let would_lose_name =
         |existing: &NodeUser, user: &NodeUser| existing.is_public() && !user.is_public();
     if let UplinkPayload::Position(position) = payload {
@@ -155,7 +168,9 @@ pub(crate) fn record_heard(
     node.heard_by.retain(|existing| existing.rx.gateway != rx.gateway);
     node.heard_by.insert(0, GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text });
     if node.heard_by.len() > MAX_GATEWAYS_PER_RADIO {
-        // Never evict the radio's sighting of itself, which shows that it is a gateway.
+        // The list is too long, so remove the gateway that received from the radio longest ago.
+        // Keep an entry in which the radio reported itself, because that entry shows that the radio
+        // is a gateway.
         let oldest = node
             .heard_by
             .iter()
@@ -180,7 +195,8 @@ pub(crate) fn record_heard(
     Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
 }
 
-/// Removes an inactive radio's data but keeps its blocklist.
+/// Removes the stored data of a radio that has been silent for a long time. Keeps the list of web
+/// users that the radio has blocked.
 fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
@@ -222,10 +238,11 @@ pub(crate) fn on_routing_status(
         return Ok(());
     };
     if error == 0 {
-        // Record which gateway reported the acknowledgment.
+        // Store which gateway received the radio's acknowledgment, so that the account can show it.
         delivery.last_gateway = Some(via_gateway);
         if delivery.transmitted_at_ms.is_none() && delivery.phase != DeliveryPhase::Abandoned {
-            // The radio's acknowledgment arrived before the gateway's confirmation.
+            // The radio's acknowledgment arrived before the gateway confirmed the transmission.
+            // Report the `Transmitted` state first, so that the message does not skip that state.
             notify_state(txn, &delivery, MessageState::Transmitted, None);
         }
         if let Some(gateway) = gateway.filter(|_| delivery.request.account != SERVICE_ACCOUNT) {
@@ -248,17 +265,20 @@ pub(crate) fn on_routing_status(
         return Ok(());
     }
     delivery.last_gateway = None;
-    // An error for an encrypted packet proves that it was transmitted. A plaintext error may only
-    // mean that the gateway's queue was full.
+    // An error for an encrypted packet comes from the radio, so it proves that the packet was
+    // transmitted. An error for a plaintext packet does not prove this, because it may only mean
+    // that the gateway's queue was full.
     let was_transmitted = gateway.is_none() || delivery.transmitted_at_ms.is_some();
     if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
-    // A radio processes each packet id only once, so retry with the next packet.
+    // Sending the same packet again would not help, because a radio processes each packet id only
+    // once. Try the message's next packet instead, which has a different id.
     if delivery.packet_index + 1 < delivery.request.contents.len() {
         (delivery.packet_index, delivery.attempts, delivery.phase) =
             (delivery.packet_index + 1, 0, DeliveryPhase::Queued);
-        // Also cancel at the gateway that just transmitted the packet but has not confirmed it yet.
+        // Remove the failed packet from the queues of all gateways. This includes the gateway that
+        // transmitted the packet, which may not have confirmed the transmission yet.
         cancel_jobs(txn, &delivery, None);
         delivery.assigned_gateways.clear();
         let node: NodeRow = txn.get("")?.unwrap_or_default();
@@ -275,8 +295,8 @@ pub(crate) fn on_routing_status(
     Ok(())
 }
 
-/// Treats a radio's reply as the acknowledgment of the last plaintext message. Used for gateways
-/// that send no delivery reports.
+/// Marks the last plaintext message that `gateway` sent to this radio as delivered, because the
+/// radio has replied. Used for gateways that send no delivery reports.
 pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Result<(), TxnError> {
     let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
     let is_plaintext_via_gateway = |delivery: &PendingDelivery| {
@@ -409,7 +429,8 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     let since_transmit =
         delivery.transmitted_at_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
     match delivery.phase {
-        // No gateway became available to retransmit the message.
+        // The message was transmitted before, but no gateway has accepted it for another attempt in
+        // time. The message fails.
         DeliveryPhase::Queued
             if since_transmit
                 .is_some_and(|since_transmit| since_transmit >= RETRANSMIT_TIMEOUT) =>
@@ -422,7 +443,8 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
             if since_transmit.is_none() && assigned_before <= 1 {
                 notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
             }
-            // All gateways are already assigned. Resend the job in case a queue was full.
+            // There is no further gateway to try. Send the message to the same gateways again,
+            // because a gateway with a full queue may have dropped it.
             if delivery.assigned_gateways.len() == assigned_before {
                 for gateway in delivery.assigned_gateways.clone() {
                     send_job(txn, gateway, &delivery);
@@ -466,7 +488,8 @@ fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     Ok(())
 }
 
-/// Marks the message as failed. A late acknowledgment is still accepted until the delivery expires.
+/// Stops trying to deliver a message and reports it as failed. If the radio still acknowledges the
+/// message before it expires, the message is marked as delivered.
 pub(super) fn abandon_delivery(
     txn: &mut Transaction<'_>,
     mut delivery: PendingDelivery,
@@ -488,7 +511,8 @@ fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
     txn.cancel_timer(format!("x/{delivery_id}"));
 }
 
-/// Cancels the delivery's jobs at all assigned gateways other than `except`.
+/// Removes the message from the transmit queues of all gateways that have it, apart from the
+/// gateway `except`.
 fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Option<u32>) {
     for gateway in delivery.assigned_gateways.iter().filter(|gateway| Some(**gateway) != except) {
         let message = GatewayMessage::Cancel(delivery.request.delivery_id());
@@ -576,7 +600,8 @@ mod tests {
         web.transact(|txn| claim_number(txn, "alice")).unwrap();
         assert_eq!(web.transact(|txn| claim_number(txn, "bob")).unwrap_err(), ClaimError::Taken);
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
-        // Packets from the mesh cannot impersonate a virtual node.
+        // A radio packet whose sender is a web user's node number is rejected, so a radio cannot
+        // impersonate a web user.
         let identity =
             web.transact(|txn| record_heard(txn, &UplinkPayload::Other, (rx, false))).unwrap().0;
         assert_eq!(identity, None);
@@ -610,7 +635,8 @@ mod tests {
         let name_after = |gateways: &[u32]| {
             let mut radio = TestEntity::new(node_entity(9));
             for gateway in gateways {
-                // The other gateways report only the key, without the name.
+                // Only the first gateway reports the radio's name. The other gateways report its
+                // key with an empty name.
                 let name = if *gateway == gateways[0] { "B" } else { "" };
                 let (long_name, short_name) = (name.into(), name.into());
                 let payload =
@@ -621,11 +647,13 @@ mod tests {
             radio.get::<NodeRow>("").unwrap().unwrap().user.unwrap().long_name
         };
         assert_eq!(name_after(&[9, 1, 2, 3, 4, 5, 6]), "B");
-        // A radio that is not a gateway loses its name when it withdraws consent.
+        // If the radio is not a gateway, a report without a name erases the stored name. Such a
+        // report means that the radio no longer wants to be listed publicly.
         assert_eq!(name_after(&[8, 1]), "");
     }
 
-    /// Returns a world in which Alice has sent a message to a radio that one gateway hears.
+    /// Returns a test environment in which Alice has sent a message to a radio that is in range of
+    /// one gateway.
     fn world_with_message(content: PacketContent) -> TestWorld {
         let mut world = TestWorld::default();
         let alice = account_entity("alice");
@@ -645,7 +673,7 @@ mod tests {
         world
     }
 
-    /// Confirms that the gateway accepted its first job.
+    /// Simulates that gateway 9 accepts its first queued message for transmission.
     fn complete_first_job(world: &mut TestWorld) {
         let (key, _) = world
             .transact(&gateway_entity(9), gateways::rules::read_schedule)
@@ -668,7 +696,8 @@ mod tests {
     fn unacknowledged_message_fails_within_minutes_when_gateway_disappears() {
         let mut world = world_with_message(PacketContent::encrypted(5, vec![7; 40]));
         complete_first_job(&mut world);
-        // The gateway then goes offline permanently.
+        // The gateway has transmitted the message once and now stays offline, so no retry is
+        // possible. The message must fail after about 15 minutes.
         world.advance(Duration::from_secs(14 * 60));
         assert_eq!(message_state(&mut world), (MessageState::Transmitted, None));
         world.advance(Duration::from_secs(2 * 60));
@@ -695,7 +724,8 @@ mod tests {
             row.history.iter().map(|(state, _)| *state).collect::<Vec<_>>()
         };
         assert_eq!(report(32), [MessageState::Pending, MessageState::Queued, MessageState::Failed]);
-        // The gateway may still deliver the message after reporting a full queue.
+        // A gateway may still deliver a message after it has reported a full queue. The failed
+        // message must then change to `Delivered`.
         assert_eq!(report(0)[3..], [MessageState::Delivered]);
     }
 

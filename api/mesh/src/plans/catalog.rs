@@ -35,7 +35,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the monthly price, or `None` if the plan cannot be bought.
+    /// Returns the plan's price per month, or `None` if the plan cannot be bought.
     pub(crate) fn price(&self) -> Option<Amount> {
         self.price.as_ref()?.parse().ok().filter(|price| *price > Amount(0))
     }

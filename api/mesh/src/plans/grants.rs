@@ -1,7 +1,9 @@
-//! Granting, renewing, suspending and resuming plans without losing paid time.
+//! Grants, renews, suspends and resumes an account's plans, so that the account never loses time
+//! that it paid for.
 //!
-//! Renewing the current plan extends it and immediately adds one month's quota. A different plan
-//! starts immediately and suspends the current plan, which later resumes unchanged.
+//! Renewing the current plan extends the plan and immediately adds one month's quota. If the
+//! account gets a different plan, the new plan starts immediately and the current plan is
+//! suspended. The suspended plan later continues with its remaining time and quota.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
@@ -42,13 +44,16 @@ pub(crate) fn grant_plan(
             (grant, QuotaUsage { extra_months: usage.extra_months + 1, ..usage })
         }
         None => {
-            // A plan bought during an unconfirmed clock jump must not shrink when it is confirmed.
+            // After a large jump of the system clock, `now` stays at the old date until the jump is
+            // confirmed. Count the plan's months from the latest possible date, so that confirming
+            // the jump does not shorten the plan.
             let grant = PlanGrant { plan: plan.to_owned(), period_ms: (now, txn.latest_date()?) };
             (grant, QuotaUsage { period_start_ms: now, ..QuotaUsage::default() })
         }
     };
     let (from, until) = grant.period_ms;
-    // Drop paid periods that have ended, because they can no longer be reversed.
+    // Forget the payments whose time on this plan has already ended. Reversing such a payment would
+    // have no time left to remove.
     account.paid_periods.retain(|entry| {
         entry.plan != plan || (now + 1..=until).contains(&(from + entry.period_ms.1))
     });
@@ -105,14 +110,16 @@ pub(crate) fn reverse_payment(txn: &mut Transaction<'_>, order_id: &str) -> Resu
     store_account(txn, account, now)
 }
 
-/// Resumes a suspended plan if the current plan has expired.
+/// If the account's current plan has expired, continues the plan that was suspended most recently,
+/// if any.
 pub(crate) fn resume_if_expired(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
     store_account(txn, account, now)
 }
 
-/// Stores the account. If its plan has expired, resumes the most recently suspended plan first.
+/// Stores the account. If the account's current plan has expired, first replaces that plan with the
+/// most recently suspended plan.
 fn store_account(
     txn: &mut Transaction<'_>,
     mut account: AccountRow,
@@ -123,7 +130,8 @@ fn store_account(
     {
         let (grant, usage) = suspended.resume(now_ms);
         (account.grant, account.usage) = (Some(grant), usage);
-        // Members belonged to the expired plan, so remove them.
+        // Stop sharing with other accounts, because they were members of the expired plan and not
+        // of the resumed plan.
         members::propagate_grant(txn, None)?;
     }
     if let Some(current) = account.grant.as_ref().filter(|_| !account.suspended_grants.is_empty()) {
@@ -173,7 +181,8 @@ mod tests {
                 .unwrap();
         }
 
-        /// Reverses an order's payment and returns the resulting plan status.
+        /// Reverses the payment for an order. Returns Alice's resulting plan, its remaining days
+        /// and the number of messages left.
         fn reverse_order(&mut self, order_id: &str) -> Option<(String, u64, u32)> {
             self.0
                 .transact(&account_entity("alice"), |txn| reverse_payment(txn, order_id))
@@ -219,7 +228,8 @@ mod tests {
         assert_eq!(alice.current_status(), status("wanderer", 20, 0));
         alice.buy("wanderer", 2);
         assert_eq!(alice.current_status(), status("wanderer", 80, 50));
-        // Each paid month provides its quota exactly once.
+        // Alice has now used the quota of the second month early. She must get no new quota until
+        // the third month starts.
         alice.use_messages(50);
         alice.0.advance(49 * DAY);
         assert_eq!(alice.current_status(), status("wanderer", 31, 0));
@@ -238,7 +248,8 @@ mod tests {
         assert_eq!(alice.current_status(), status("guardian", 30, 50));
         alice.0.advance(30 * DAY);
         assert_eq!(alice.current_status(), status("wanderer", 20, 30));
-        // Buying a suspended plan again resumes it early.
+        // Buying "guardian" suspends the plan "wanderer". Buying "wanderer" again resumes that plan
+        // immediately and extends it.
         alice.buy("guardian", 1);
         alice.buy("wanderer", 1);
         assert_eq!(alice.current_status(), status("wanderer", 50, 80));
@@ -284,7 +295,8 @@ mod tests {
             "a second reversal should change nothing"
         );
         assert_eq!(days_after_reversal("third"), None);
-        // Reversing an old order does not shorten a plan that was granted again after expiry.
+        // Alice's paid plan expires, and the same plan is then granted to her again. Reversing the
+        // old payment must not shorten the new plan.
         alice.buy("wanderer", 3);
         alice.0.advance(100 * DAY);
         alice.0.transact(&account_entity("alice"), |txn| grant_plan(txn, "wanderer", 1)).unwrap();
@@ -312,7 +324,10 @@ mod tests {
         (before.offsets, during.offsets) = (confirmed, confirmed);
         assert!(!is_active(&mut before) && is_active(&mut during));
         before.offsets = ClockOffsets::default();
-        assert!(is_active(&mut before), "a reset restores a plan that a wrong date ended");
+        assert!(
+            is_active(&mut before),
+            "resetting the date should restore a plan that expired because of a wrong date"
+        );
     }
 
     #[test]

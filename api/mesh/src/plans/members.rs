@@ -10,12 +10,16 @@ use crate::model::{
     grant::PlanGrant,
 };
 
-/// Key range of the member rows in the owner's account. '0' is the byte after '/'.
+/// Start and end of the key range that lists the accounts with which an owner shares a plan. The
+/// range covers all keys that start with `g/`, because '0' is the byte after '/'.
 const MEMBER_KEY_RANGE: [&str; 2] = ["g/", "g0"];
-/// Upper limit on members per plan, because a renewal notifies all of them in one transaction.
+/// Maximum number of accounts with which one owner can share a plan. The limit exists because
+/// renewing the plan notifies all these accounts in one transaction.
 pub(crate) const MAX_MEMBERS: u32 = 200;
 
-/// The owner's label for a plan member. Stored under the member's account name.
+/// A stored entry for one account with which the owner shares a plan. The row key contains that
+/// account's name. The value is the text that the owner entered to add the account, such as a node
+/// id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow(String);
 impl Row for MemberRow {}
@@ -48,7 +52,7 @@ pub(crate) fn add(
     Ok(has_capacity)
 }
 
-/// Removes a member from the account's plan.
+/// Stops sharing this account's plan with the account `name`.
 pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnError> {
     if txn.get::<MemberRow>(member_key(name))?.is_some() {
         txn.delete(member_key(name));
@@ -57,8 +61,9 @@ pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnErr
     Ok(())
 }
 
-/// Sends a renewed grant to all members. If `renewed` is `None`, removes all members, because they
-/// do not carry over to another plan.
+/// Sends the updated plan `renewed` to all accounts that share this account's plan (its members).
+/// If `renewed` is `None`, removes all members, because a membership ends when the owner changes to
+/// another plan.
 pub(super) fn propagate_grant(
     txn: &mut Transaction<'_>,
     renewed: Option<&PlanGrant>,

@@ -1,7 +1,7 @@
-//! Quota accounting for plans.
+//! Counts an account's messages against the quotas of its plan.
 //!
-//! Rejected messages are not charged. A message that is never transmitted is refunded to the period
-//! that it was charged to.
+//! A rejected message does not use any quota. If a message is accepted but never transmitted, it is
+//! refunded to the billing period in which it was sent.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use crate::model::{
 
 /// The account's allowlist of radios, for plans that require one.
 pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
-/// Maximum duration of one grant or order, in months.
+/// Maximum number of months of a plan that an operator can grant, or a user can order, at one time.
 pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
 
 /// The reason why an account's plan does not allow a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum QuotaError {
-    /// The plan does not include any messages.
+    /// The account's plan has a quota of 0, so it does not allow sending any messages.
     NoPlan,
     /// The quota is exhausted. Carries the reset time in milliseconds since the Unix epoch.
     #[serde(rename = "Spent")]
@@ -39,10 +39,11 @@ pub(crate) enum QuotaError {
     ApiNotIncluded,
 }
 
-/// Returns the usage of the current billing period. A period runs to its end even if the plan
-/// changes.
+/// Returns how much of its quota the account has used in the current billing period. A billing
+/// period that has started continues until its end, even if the account's plan changes.
 pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
-    // A period that starts in the future was stored before a date reset, and counts as expired.
+    // `time_until` returns 0 if the stored billing period starts in the future. Such a period was
+    // stored while the cluster's date was wrong, so it is treated as expired.
     let length =
         Duration::from_millis(account.usage.period_end_ms() - account.usage.period_start_ms);
     if time_until(account.usage.period_end_ms(), now_ms, length) > 0 {
@@ -56,8 +57,8 @@ pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
     }
 }
 
-/// Charges one outbound message to the account's quota. Returns the start time of the charged
-/// period.
+/// Counts one message to a radio against the account's quota. Returns the start time of the billing
+/// period that was charged, or the reason why the plan does not allow the message.
 pub(crate) fn charge_outbound(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
@@ -79,8 +80,9 @@ pub(crate) fn charge_outbound(
     Ok(Ok(usage.period_start_ms))
 }
 
-/// Refunds one message to the period that starts at `period_start_ms`, even if its plan is
-/// suspended. Does nothing for a period that was replaced.
+/// Gives one message back to the quota of the billing period that starts at `period_start_ms`. This
+/// also works for the period of a suspended plan. Does nothing if a newer period has replaced that
+/// period.
 pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
     let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
     let mut periods = std::iter::once(&mut account.usage).chain(suspended);
@@ -126,8 +128,8 @@ pub(crate) fn allow_node(
 /// Maximum number of shared plans that one account can be a member of.
 const MAX_SHARED_GRANTS: usize = 8;
 
-/// Adds or updates the plan that `owner` shares with this account, or removes it if `grant` is
-/// `None`.
+/// Adds or updates the plan that the account `owner` shares with this account. If `grant` is
+/// `None`, removes the shared plan.
 pub(crate) fn set_shared_grant(
     txn: &mut Transaction<'_>,
     owner: String,
@@ -136,7 +138,8 @@ pub(crate) fn set_shared_grant(
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let index = account.shared_grants.iter().position(|(index, _)| *index == owner);
     match (grant, index) {
-        // Update in place, so that a later shared plan cannot take precedence over this one.
+        // Keep the plan's position in the list. The first valid shared plan applies, so moving this
+        // plan to the end would give priority to a plan that was shared later.
         (Some(grant), Some(index)) => account.shared_grants[index].1 = grant,
         (Some(grant), None) if account.shared_grants.len() < MAX_SHARED_GRANTS => {
             account.shared_grants.push((owner, grant));
@@ -287,10 +290,12 @@ mod tests {
         assert_eq!(member_plan(&mut world), Some(("scouts".into(), 1)));
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         assert_eq!(member_plan(&mut world), Some(("scouts".into(), 2)));
-        // Members do not carry over to the club's next plan.
+        // When the club switches to another plan, Bob is no longer a member and loses the shared
+        // plan.
         world.transact(&club, |txn| grant_plan(txn, "free", 1)).unwrap();
         assert_eq!(member_plan(&mut world), None);
-        // Members also do not carry over to a resumed plan, even if it is renewed.
+        // Bob joins the plan "scouts", which then expires. The club's suspended plan "free" resumes
+        // and is renewed, but Bob must not become a member of it.
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         assert!(add_member(&mut world, "bob"));
         world.advance(3 * BILLING_MONTH);
@@ -313,7 +318,8 @@ mod tests {
         let later = PlanGrant { period_ms: (now + 1, now + MONTH_MS), ..grant };
         share(&mut alice, "club", Some(&later));
         assert!(matches!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(_))));
-        // One owner cannot displace or revoke a plan that another owner shared.
+        // Mallory shares a plan with Alice and then stops sharing it. Neither step may affect the
+        // plan that the club shares with Alice.
         let free = PlanGrant { plan: "free".into(), ..later.clone() };
         share(&mut alice, "mallory", Some(&free));
         share(&mut alice, "mallory", None);

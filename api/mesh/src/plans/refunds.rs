@@ -6,11 +6,11 @@ use heliograph_cluster_api::entities::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Entity kind of the single refund counter.
+/// Type id of the one entity that counts the refunded messages of all accounts.
 const REFUNDS_KIND: EntityKind = EntityKind(28);
 
-/// A number of refunded messages: an increment when sent as a message, the total when stored as a
-/// row.
+/// A number of refunded messages. An account sends this value to report new refunds. The
+/// cluster-wide counter stores its total in the same type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RefundCount(u64);
 impl Row for RefundCount {}
@@ -31,7 +31,7 @@ pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(count)
 }
 
-/// Adds the refunds that accounts report to the total.
+/// Maintains the cluster-wide total of refunded messages from the refunds that accounts report.
 pub(crate) struct RefundsHandler;
 
 impl EntityHandler for RefundsHandler {

@@ -113,8 +113,8 @@ impl PlanService {
         let member = self.accounts.resolve_account(&label).await?;
         let add = |txn: &mut Transaction<'_>| members::add(txn, &self.plans, (&member, &label));
         match self.cluster.transact(&account_entity(&account_name), add).await? {
-            // Return the caller's label, so that the response does not reveal which account owns a
-            // node.
+            // Respond with the text that the caller sent, not the resolved account name. Otherwise
+            // the response would reveal which account owns a node id.
             true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
             false => Err(codes::TOO_MANY_MEMBERS.into()),
         }
@@ -157,7 +157,8 @@ impl PlanService {
             ));
         }
         let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
-        // The idempotency key prevents a repeated request from granting the plan twice.
+        // Use the request's idempotency key, so that a retry of the request does not grant the plan
+        // twice.
         let (idempotency_key, deadline) =
             (ctx.idempotency_key("operator", &self.cluster.entities)?, self.cluster.deadline());
         let PlanGrant { plan, period_ms } = self

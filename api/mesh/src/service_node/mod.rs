@@ -29,7 +29,8 @@ use crate::{
 const SERVICE_NODE_NAME: &str = "STOP ends web messages";
 /// Maximum number of keys to try when looking for a free node number.
 const MAX_KEY_ATTEMPTS: u8 = 16;
-/// Packet ids needed for a reply: 1 for the announcement and 2 for the encrypted packets.
+/// Number of packet ids that the relay needs to reply to a radio's command. One is for the
+/// broadcast of the relay's name and key, and 2 are for the encrypted reply.
 const PACKET_IDS_PER_REPLY: u32 = 3;
 
 /// The private key and node number of the relay's own mesh node.
@@ -109,7 +110,8 @@ impl ServiceNode {
         Ok(self.identity().await?.number)
     }
 
-    /// Returns the identity with which gateways announce the service node, with a new packet id.
+    /// Returns the name and public key of the relay's own mesh node, with a new packet id, so that
+    /// a gateway can broadcast them.
     pub(crate) async fn announcement(&self) -> Result<SenderInfo, ClusterError> {
         let packet_id =
             self.allocate_packet_ids(self.cluster.entities.new_idempotency_key(), 1).await?[0];
@@ -193,8 +195,8 @@ impl ServiceNode {
         Ok(true)
     }
 
-    /// Applies a radio user's command and queues the reply. `build_reply` makes the packets from
-    /// the reply text and new packet ids.
+    /// Applies a command from a radio, such as STOP, and queues the relay's reply. `build_reply`
+    /// receives the reply text and newly allocated packet ids, and returns the packets to send.
     async fn execute_command(
         &self,
         command: RadioCommand,

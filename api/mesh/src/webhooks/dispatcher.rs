@@ -1,4 +1,5 @@
-//! Delivers webhook events. The lease holder runs one task per webhook.
+//! Delivers webhook events. One cluster node, chosen by a lease, does this work and runs one task
+//! per webhook.
 
 use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
@@ -27,7 +28,8 @@ use crate::{
     push::PushNotifier,
 };
 
-/// Duration of the dispatcher lease. If the holder dies, another node takes over after this time.
+/// Duration of the lease that chooses the cluster node that delivers webhooks. If that node fails,
+/// another node takes over after this time.
 const LEASE_TTL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed cluster request.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -47,19 +49,24 @@ pub(crate) struct WebhookDispatcher {
 }
 
 impl WebhookDispatcher {
-    /// Starts and stops webhook workers as the webhook list and the lease change. Never returns.
+    /// Keeps one delivery task running for each enabled webhook, as long as this cluster node holds
+    /// the lease for delivering webhooks. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        // Dropping a guard cancels its worker.
+        // The running delivery tasks, by webhook id. Removing an entry drops its guard, which
+        // cancels the task.
         let mut workers = HashMap::<String, DropGuard>::new();
         let mut watch = loop {
             match self.cluster.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
-                // The cluster has not formed yet.
+                // The list of webhooks cannot be watched until the cluster has formed, so retry
+                // later.
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         loop {
-            // Wake up at startup, when the list changes, and in time to renew the lease.
+            // Wait until the list of webhooks changes. At startup, the wait ends as soon as the
+            // watch is active. The timeout ensures that this node renews its lease before the lease
+            // expires.
             let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
             match self.assigned_webhooks().await {
                 Ok(assigned) => {
@@ -75,7 +82,8 @@ impl WebhookDispatcher {
         }
     }
 
-    /// Returns all enabled webhooks if this node holds the lease, and an empty list otherwise.
+    /// Tries to acquire or renew the lease for delivering webhooks. Returns all enabled webhooks if
+    /// this cluster node holds the lease, and an empty list otherwise.
     async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ClusterError> {
         let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
         let listed = self.cluster.read(&webhook_list_entity(), read).await?;
@@ -105,8 +113,8 @@ impl WebhookDispatcher {
         guard
     }
 
-    /// Delivers one webhook's events. Returns only on error, because a disabled webhook can be
-    /// enabled again.
+    /// Delivers the events of one webhook. Returns only if a cluster request fails. The function
+    /// keeps running while the webhook is disabled, because the user can enable it again.
     async fn run_worker(&self, id: &str, account_name: &str) -> Result<Infallible, ClusterError> {
         let entity = account_entity(account_name);
         let mut watch = self.cluster.entities.watch(&entity)?;
@@ -124,8 +132,8 @@ impl WebhookDispatcher {
                         rules::record_attempt(txn, id, seq_range, outcome)
                     };
                     if self.cluster.transact(&entity, record).await? {
-                        // The webhook was just disabled. Notify the user, whose page shows the
-                        // status.
+                        // This failure has disabled the webhook. Send a push notification, so that
+                        // the user opens the web page that shows the webhook's status.
                         self.push.spawn_notification(account_name.to_owned());
                     }
                 }

@@ -1,8 +1,9 @@
-//! Webhooks that report message changes to customers, following [Standard
+//! Webhooks that notify customers when one of their messages changes. The requests follow [Standard
 //! Webhooks](https://www.standardwebhooks.com) 1.0.
 //!
-//! Each webhook stores a cursor into its account's change feed, so it needs no queue and loses
-//! nothing. The cluster node that holds the lease delivers all webhooks.
+//! Each webhook stores the sequence number of the last change that it delivered (its cursor), and
+//! reads later changes from the account. It therefore needs no queue of its own and loses no
+//! events. One cluster node, chosen by a lease, delivers all webhooks.
 
 mod dispatcher;
 mod routes;

@@ -42,7 +42,8 @@ pub(crate) struct WebhookService {
     pub(crate) cluster: Arc<ClusterClient>,
     pub(crate) auth: Arc<TokenAuthenticator>,
     pub(crate) plans: Arc<PlanCatalog>,
-    /// Decides which endpoint URLs are allowed.
+    /// The client for outgoing HTTP requests. It is used here only to check whether a webhook's URL
+    /// is allowed.
     pub(crate) egress: EgressClient,
 }
 

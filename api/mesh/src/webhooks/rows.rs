@@ -3,20 +3,21 @@
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-/// Entity kind of the cluster-wide webhook list.
+/// Type id of the entity that lists the webhooks of all accounts.
 pub(super) const WEBHOOK_LIST_KIND: EntityKind = EntityKind(27);
 
 /// A webhook. Stored in its account's entity under `w/{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WebhookRow {
-    /// The endpoint that receives the events.
+    /// The URL to which the webhook's events are sent.
     pub(super) url: String,
     /// The HMAC key that signs the requests.
     #[serde(with = "serde_bytes")]
     pub(super) secret: [u8; 32],
-    /// Sequence number of the last change that the endpoint accepted.
+    /// Sequence number of the last message change that was delivered successfully to this webhook.
+    /// Delivery continues with the next change.
     pub(super) cursor: u64,
-    /// Number of failed attempts to deliver the next change.
+    /// Number of failed attempts to deliver the webhook's oldest undelivered event.
     pub(super) failures: u32,
     /// Time of the next delivery attempt, in milliseconds since the Unix epoch.
     pub(super) retry_at_ms: u64,
@@ -31,13 +32,15 @@ impl Row for WebhookRow {}
 pub(super) struct WebhookListUpdate(pub(super) String, pub(super) Option<bool>);
 impl Row for WebhookListUpdate {}
 
-/// The account that owns a webhook. Stored in the webhook list under the webhook's id.
+/// The name of the account that owns a webhook. This row is part of the cluster-wide list of
+/// webhooks, and its key contains the webhook's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookOwnerRow(pub(super) String);
 impl Row for WebhookOwnerRow {}
 
-/// Returns the entity id of the dispatcher lease. It is separate from the list, so that renewals do
-/// not wake the list's watchers.
+/// Returns the id of the entity that stores which cluster node delivers webhooks (the lease). The
+/// lease is stored apart from the list of webhooks, so that renewing it does not wake the tasks
+/// that watch the list.
 pub(super) fn webhook_lease_entity() -> EntityId {
     EntityId::new(WEBHOOK_LIST_KIND, "turn").expect("the constant is a valid entity key")
 }

@@ -17,11 +17,11 @@ use crate::{
 
 /// Maximum number of webhooks per account.
 pub(super) const MAX_WEBHOOKS_PER_ACCOUNT: usize = 5;
-/// Maximum enabled webhooks served by the cluster. Further webhooks get no events until others are
-/// removed.
+/// Maximum number of enabled webhooks to which the cluster delivers events. Any further webhooks
+/// get no events until others are removed.
 const MAX_LISTED_WEBHOOKS: usize = 10_000;
-/// Key prefixes in the webhook list. Disabled webhooks are listed separately, so they do not count
-/// against the limit.
+/// Prefix of the row keys of enabled webhooks in the cluster-wide list. Disabled webhooks use
+/// `DISABLED_PREFIX`, so they do not count toward `MAX_LISTED_WEBHOOKS`.
 const ENABLED_PREFIX: &str = "on/";
 const DISABLED_PREFIX: &str = "off/";
 /// Delays between delivery attempts, as recommended by Standard Webhooks. If the last attempt
@@ -41,22 +41,25 @@ const RETRY_BACKOFFS: [Duration; 9] = [
 /// Result of one webhook delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryOutcome {
-    /// The endpoint accepted the event.
+    /// The webhook's endpoint accepted the event, so the next event can be sent.
     Accepted,
-    /// The attempt failed. Carries the endpoint's `Retry-After` delay, if any.
+    /// The event could not be delivered and must be sent again. Holds the delay from the response's
+    /// `Retry-After` header, if any.
     RetryLater(Option<Duration>),
-    /// The endpoint wants no further events (410 Gone).
+    /// The webhook's endpoint responded with 410 Gone, which means that it wants no further events.
     Gone,
 }
 
 /// The next step for a webhook's worker.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum WebhookAction {
-    /// Deliver the latest change of the given message.
+    /// Send this webhook an event with the current state of a message. Holds the webhook, the
+    /// message id and the message.
     Deliver(WebhookRow, String, Box<MessageRow>),
-    /// Wait this long before the next attempt.
+    /// The last request to the webhook failed. Wait this long before trying again.
     Wait(Duration),
-    /// There are no new changes, or the webhook is inactive.
+    /// There is nothing to deliver. Either no message has changed, or the webhook is disabled,
+    /// removed or not included in the account's plan.
     Idle,
 }
 
@@ -73,8 +76,8 @@ pub(super) fn list_for_account(
     Ok(entries.into_iter().map(|(key, webhook)| (id(&key), webhook)).collect())
 }
 
-/// Adds a webhook that receives all future changes. Returns `false` if the account's limit is
-/// reached.
+/// Adds a webhook that is notified of all future changes to the account's messages. Returns `false`
+/// if the account already has the maximum number of webhooks.
 pub(super) fn add(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -110,7 +113,8 @@ pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Resets a webhook's cursor and enables the webhook. Returns `false` if it does not exist.
+/// Enables a webhook and makes it deliver all message changes after sequence number `cursor` again.
+/// Returns `false` if the webhook does not exist.
 pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result<bool, TxnError> {
     let Some(webhook) = txn.get::<WebhookRow>(webhook_key(id))? else { return Ok(false) };
     txn.put(
@@ -126,8 +130,8 @@ pub(crate) fn count_disabled(txn: &mut Transaction<'_>) -> Result<usize, TxnErro
     Ok(list_for_account(txn)?.iter().filter(|(_, webhook)| webhook.is_disabled).count())
 }
 
-/// Returns the next step for a webhook. While the plan lacks API features, delivery pauses and
-/// later resumes from the cursor.
+/// Decides whether a webhook should deliver an event now, wait, or do nothing. While the account's
+/// plan does not include webhooks, nothing is delivered. Delivery later continues where it stopped.
 pub(super) fn next_action(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -147,22 +151,24 @@ pub(super) fn next_action(
     else {
         return Ok(WebhookAction::Idle);
     };
-    // Twice the longest backoff leaves room for the added jitter.
+    // The last argument is the longest plausible wait. It is twice the longest retry delay, because
+    // random jitter is added to each delay.
     Ok(match time_until(webhook.retry_at_ms, now, 2 * RETRY_BACKOFFS[RETRY_BACKOFFS.len() - 1]) {
         0 => WebhookAction::Deliver(webhook, message_id, Box::new(row)),
         wait => WebhookAction::Wait(Duration::from_millis(wait)),
     })
 }
 
-/// Records an attempt to deliver the change after `cursor`. Returns `true` if the webhook is now
-/// disabled.
+/// Records the outcome of sending a webhook the first message change after sequence number
+/// `cursor`. Returns `true` if the webhook is now disabled.
 pub(super) fn record_attempt(
     txn: &mut Transaction<'_>,
     id: &str,
     (cursor, change_seq): (u64, u64),
     outcome: DeliveryOutcome,
 ) -> Result<bool, TxnError> {
-    // Ignore the result if another node or a replay has moved the cursor.
+    // Ignore the outcome if the webhook's cursor changed during the request. That happens if
+    // another cluster node delivered the event or if the user requested a replay.
     let Some(mut webhook) =
         txn.get::<WebhookRow>(webhook_key(id))?.filter(|webhook| webhook.cursor == cursor)
     else {
@@ -199,7 +205,8 @@ pub(super) fn list_all(
     enabled: bool,
 ) -> Result<Vec<(String, String)>, TxnError> {
     let prefix = if enabled { ENABLED_PREFIX } else { DISABLED_PREFIX };
-    // '~' sorts after all hex digits, so the range covers every key with the prefix.
+    // Scan all row keys that start with `prefix`. The range ends at '~', which sorts after every
+    // hexadecimal digit.
     let entries = txn.scan::<WebhookOwnerRow>(prefix, format!("{prefix}~"), MAX_LISTED_WEBHOOKS)?;
     let id = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
     Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account))| (id(&key), account)).collect())
@@ -249,7 +256,8 @@ mod tests {
         plans::{Plan, grants::grant_plan},
     };
 
-    /// Returns an account with a webhook and one undelivered change.
+    /// Returns an account that has one webhook, and one new message that the webhook has not
+    /// reported yet.
     fn account_with_pending_change() -> TestEntity {
         let mut alice = TestEntity::new(account_entity("alice"));
         let node = VirtualNode { number: 7, key: [1; 32], name: "Alice".into() };

@@ -108,7 +108,8 @@ async fn account_deletion_revokes_tokens_on_every_node() {
     assert_eq!((account_status(&laptop).await, account_status(&phone).await), (401, 401));
     assert_eq!(account_status(&other_user).await, 200);
 
-    // Signing in again creates a new account, and does not revive the old tokens.
+    // Signing in after the deletion creates a new account. The tokens from before the deletion stay
+    // invalid.
     let returned = TestUser::sign_in(second.client_addr, 1).await;
     assert_eq!((account_status(&returned).await, account_status(&phone).await), (200, 401));
     assert_eq!(returned.request("DELETE", "account", Value::Null).await.0, 200);
@@ -160,8 +161,9 @@ async fn long_poll_fails_on_account_deletion() {
     let user = TestUser::sign_in(node.client_addr, 1).await;
     let poll = user.request("GET", "messages/changes?wait=25", Value::Null);
     let delete = async {
-        // The long poll must fail whichever request arrives first. The delay makes it likely that
-        // the poll is already waiting when the account is deleted.
+        // The long poll must fail with 401, whether it starts before or after the account is
+        // deleted. The delay makes it likely that the poll is already waiting at the time of the
+        // deletion.
         tokio::time::sleep(Duration::from_millis(200)).await;
         user.request("DELETE", "account", Value::Null).await
     };

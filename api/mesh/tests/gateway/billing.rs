@@ -209,7 +209,8 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
         ids.push(buy(&user, 1).await.1["order_id"].as_str().unwrap().to_owned());
         server.update_invoice(index, &json!({ "status": "Settled" }));
     }
-    // Garble the order that the reconciler queries first.
+    // Make the fake billing server return invalid JSON for the order that is polled first. The
+    // other order must still be processed.
     server.store.lock().unwrap().garbled_order = ids.into_iter().min();
     assert_eq!(current_plan(&user).await.0, "free");
     tokio::time::pause();
@@ -307,7 +308,8 @@ async fn retry_after_lost_response_creates_no_second_invoice() {
     let (status, order) = place_order().await;
     assert_eq!((status, server.invoice_count()), (201, 1), "{order}");
     assert_eq!(place_order().await.1, order);
-    // While BTCPay is down, webhooks fail so that they are redelivered, and users keep their plans.
+    // While BTCPay is down, the node responds to its webhooks with an error, so that BTCPay sends
+    // them again later. Users keep the plans that they already have.
     server.update_invoice(0, &json!({ "status": "Settled" }));
     server.store.lock().unwrap().is_down = true;
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 503);

@@ -67,8 +67,8 @@ async fn bridged_radio_exchanges_messages_with_web_user() {
     bridged.shutdown().await;
 }
 
-/// A radio that ignores packets from MQTT is still reachable, because the bridged radio sends the
-/// text under its own node number.
+/// A radio that ignores packets from MQTT can still receive a plaintext message. The gateway radio
+/// sends that message under its own node number, so it looks like an ordinary radio packet.
 #[tokio::test]
 async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     let node = MeshTestNode::start(&fake_cluster());
@@ -106,7 +106,7 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     };
     assert_eq!(timeout(TEST_TIMEOUT, reply_text).await.unwrap(), "hello yourself");
 
-    // The STOP command also works for plaintext messages, where it is sent to the gateway radio.
+    // A radio that uses plaintext can block web users too. It sends STOP to the gateway radio.
     bridged.radio.send_text(1, gateway, "STOP").await;
     // Skip the events for texts that the gateway radio itself received.
     let text = loop {

@@ -98,7 +98,8 @@ async fn idle_frontend_does_not_busy_loop() {
         std::thread::park_timeout(Duration::from_secs(10));
         timeout_tx.send(())
     });
-    // Tokio's paused clock advances only while all tasks are idle.
+    // Tokio's paused clock advances only while all tasks are idle. The one-hour sleep therefore
+    // finishes only if no task is in a busy loop.
     tokio::select! {
         () = tokio::time::sleep(Duration::from_secs(3600)) => {}
         _ = timeout_rx => panic!("a frontend task is busy-looping"),

@@ -54,7 +54,8 @@ pub(crate) async fn assert_round_trip(
     assert_eq!(next_text(radio, &mut None).await, (alice.number, "hello".to_owned()));
     radio.send_text(0, alice.number, "hello yourself").await;
 
-    // The state changes and the reply must appear in the change feed of any node.
+    // Poll for changes on the gateway's cluster node, which did not receive the send request. It
+    // must report the message's delivery states and the radio's reply.
     let other_session =
         TestUser { addr: gateway_node.client_addr, token: alice.user.token.clone() };
     let (mut after, mut states, mut text) = (0, Vec::new(), None);
@@ -101,11 +102,13 @@ pub(crate) async fn assert_round_trip(
     assert_eq!(directions, ["in", "out"], "the newest message should be first");
     let (id, event) = other_session.next_event(after - 1).await;
     assert_eq!((id, event["seq"].as_u64()), (after, Some(after)));
-    // Plaintext is rejected for radios whose gateway connects directly over MQTT.
+    // This gateway connects directly over MQTT, without a bridge, so it cannot send plaintext. A
+    // plaintext message is therefore rejected.
     let text = json!({ "target_node_id": number, "text": "hi" });
     let (status, problem) = alice.user.request("POST", "messages", text).await;
     assert_eq!((status, &problem["code"]), (422, &json!("must_be_sealed")));
-    // Repeating the request returns the existing message.
+    // Sending the same request again returns the message that was already delivered, and does not
+    // create a new one.
     let (status, resent) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &resent["state"]), (202, &json!("DELIVERED")));
 }

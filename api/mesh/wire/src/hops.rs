@@ -6,8 +6,8 @@ use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_va
 
 use crate::{MAX_ENVELOPE_BYTES, MAX_HOPS, MalformedPacket};
 
-/// Protobuf field number of the packet in an envelope. The next two constants are fields of the
-/// packet.
+/// Protobuf field number of the `packet` field in an `Envelope`. `HOP_LIMIT_TAG` and
+/// `HOP_START_TAG` are field numbers inside that packet.
 const PACKET_TAG: u32 = 1;
 const HOP_LIMIT_TAG: u32 = 9;
 const HOP_START_TAG: u32 = 15;
@@ -45,7 +45,8 @@ fn packet_with_hops(packet: &[u8], hops: u32) -> Result<Vec<u8>, MalformedPacket
     for_each_field(packet, |tag, _, field, _| {
         match tag {
             HOP_LIMIT_TAG | HOP_START_TAG => {
-                // Drop repeated hop fields, because in protobuf the last value would win.
+                // Replace the first occurrence of each hop field and drop any repeats. A protobuf
+                // decoder uses the last value, so a repeat would override the new value.
                 if missing.contains(&tag) {
                     missing.retain(|other| *other != tag);
                     write_hops(tag, hops, &mut patched);

@@ -372,7 +372,8 @@ impl Data {
     }
 
     fn new(port: PortNum, payload: Vec<u8>) -> Self {
-        // Always allow MQTT, because the messages that we create travel over MQTT.
+        // Set the flag that allows gateways to upload the message to MQTT, because all messages
+        // that Heliograph creates travel over MQTT.
         Self { port: port.into(), payload: payload.into(), bitfield: Some(1), ..Self::default() }
     }
 }

@@ -16,8 +16,8 @@ impl NodeNum {
     /// The broadcast address.
     pub const BROADCAST: Self = Self(u32::MAX);
 
-    /// Derives a node number as the CRC-32 (IEEE) of a public key. Firmware before 2.8 assigns
-    /// numbers differently.
+    /// Returns the node number for a public key, which is the CRC-32 (IEEE) of the key. Radios with
+    /// firmware older than 2.8 choose their number in another way.
     pub fn from_public_key(public_key: &[u8]) -> Self {
         Self(crc32fast::hash(public_key))
     }

@@ -19,7 +19,8 @@ const HEADER_BYTES: usize = 4;
 pub const MAX_FRAME_BYTES: usize = 512;
 /// Bytes that wake a sleeping radio without starting a frame.
 pub const WAKE_UP: [u8; 32] = [0xc3; 32];
-/// Special request id that makes a radio send only its configuration, without its node database.
+/// A special id for a configuration request. With this id, the radio sends only its configuration
+/// and omits its list of known mesh nodes.
 pub const CONFIG_ONLY_ID: u32 = 69_420;
 
 /// A message from an application to a radio.
@@ -340,8 +341,9 @@ mod tests {
         corrupt.remove(20);
         let mut decoder = FrameDecoder::default();
         decoder.feed(&corrupt);
-        // The decoder waits for the missing byte, takes it from the next frame, and then discards
-        // the corrupt frame.
+        // The first frame is one byte short, so the decoder waits. When more data arrives, the
+        // decoder completes the frame with a byte of the next frame, finds it invalid and discards
+        // it. Both later frames must still be decoded.
         assert_eq!(decode_all(&mut decoder), []);
         decoder.feed(&encode_frame(&second));
         decoder.feed(&encode_frame(&first));

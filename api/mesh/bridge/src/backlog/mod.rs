@@ -24,7 +24,8 @@ pub(crate) use ring_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 /// A file-backed queue of messages that wait for the relay's acknowledgment.
 pub(crate) struct Backlog {
     queue: BacklogQueue,
-    /// The backlog file. `None` while a blocking task is writing to it.
+    /// The file that keeps the queued messages across restarts. `None` while a blocking task is
+    /// writing to the file.
     ring: Option<RingFile>,
 }
 

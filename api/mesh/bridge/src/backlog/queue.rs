@@ -10,14 +10,16 @@ use tokio::time::Instant;
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed write to the backlog file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
-/// Number of acknowledgments between watermark writes. Up to this many envelopes may be sent twice
-/// after a power failure.
+/// Number of acknowledgments after which the backlog file's watermark is updated. The watermark is
+/// the sequence number of the oldest unacknowledged message. After a power failure, up to this many
+/// messages may be sent twice.
 const ACKS_PER_WATERMARK: u64 = 64;
 
 /// An operation to perform on the backlog file.
 #[derive(Debug, PartialEq)]
 pub(super) enum SpoolOp {
-    /// Writes these messages and advances the watermark to the oldest unacknowledged message.
+    /// Writes these messages to the backlog file. Also stores the sequence number of the oldest
+    /// unacknowledged message, so that older messages are not sent again after a restart.
     Write(Vec<(u64, MqttProxyMessage)>),
     /// Empties the backlog file.
     Clear,
@@ -32,13 +34,16 @@ struct Entry {
 /// A bounded queue of messages that tracks which ones are sent, acknowledged and on disk.
 pub(super) struct BacklogQueue {
     entries: VecDeque<Entry>,
-    /// Sequence number of the first entry. Later entries are numbered consecutively.
+    /// Sequence number of the oldest message in the queue. The following messages are numbered
+    /// consecutively.
     first_seq: u64,
-    /// Number of leading entries that were sent on the current connection.
+    /// Number of messages at the front of the queue that were already sent on the current relay
+    /// connection.
     sent: usize,
-    /// Number of leading entries that are in the backlog file.
+    /// Number of messages at the front of the queue that are already saved in the backlog file.
     persisted: usize,
-    /// The value of `first_seq` at the last write to the file, or `None` if the file is empty.
+    /// Sequence number of the oldest unacknowledged message, as last written to the backlog file.
+    /// `None` if the file is empty.
     watermark: Option<u64>,
     capacity: usize,
     dropped: u64,
@@ -56,8 +61,9 @@ impl BacklogQueue {
         let first_seq = recovered.first().map_or(0, |(seq, _)| *seq);
         let mut entries: VecDeque<Entry> = VecDeque::new();
         for (seq, message) in recovered {
-            // Fill gaps with placeholders. The missing messages were acknowledged out of order or
-            // are corrupt.
+            // The queue needs consecutive sequence numbers, so insert an acknowledged placeholder
+            // for each missing message. A message is missing from the file if it was acknowledged
+            // out of order or is corrupt.
             while first_seq + (entries.len() as u64) < seq {
                 let message = MqttProxyMessage::default();
                 entries.push_back(Entry { message, queued_at: now, is_acked: true });
@@ -82,8 +88,8 @@ impl BacklogQueue {
         self.entries.iter().filter(|entry| !entry.is_acked).count()
     }
 
-    /// Returns the sequence number of the oldest entry, or the next sequence number if the queue is
-    /// empty.
+    /// Returns the sequence number of the oldest message in the queue. If the queue is empty,
+    /// returns the number that the next message will get.
     pub(super) fn first_seq(&self) -> u64 {
         self.first_seq
     }
@@ -119,7 +125,7 @@ impl BacklogQueue {
     }
 
     pub(super) fn ack(&mut self, seq: u64) {
-        // The entry may already have been dropped because the queue was full.
+        // The acknowledged message may be missing, because a full queue drops its oldest message.
         let index = seq.checked_sub(self.first_seq).and_then(|index| usize::try_from(index).ok());
         if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
             entry.is_acked = true;
@@ -135,7 +141,8 @@ impl BacklogQueue {
         Some(self.retry_at.map_or(due, |retry_at| due.max(retry_at)))
     }
 
-    /// Returns the file operation that is due at `now`, if any.
+    /// Returns the operation (write or clear) that must be performed on the backlog file at `now`,
+    /// if any.
     pub(super) fn due_op(&self, now: Instant) -> Option<SpoolOp> {
         if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             return None;
@@ -232,7 +239,8 @@ mod tests {
         assert_eq!(queue.next_unsent(), Some((0, message(0))));
         (3..5).for_each(|seq| queue.push(message(seq), now));
         assert_eq!((queue.take_dropped(), queue.take_dropped()), (2, 0));
-        // A late acknowledgment of a dropped message must not affect other messages.
+        // The full queue has already dropped message 0. Acknowledging that message must not remove
+        // any other message.
         queue.ack(0);
         assert_eq!((queue.len(), drain_unsent(&mut queue)), (3, vec![2, 3, 4]));
     }
@@ -250,8 +258,9 @@ mod tests {
         assert_eq!((messages.len(), &messages[1]), (199, &(2, message(2))));
         queue.on_written();
         assert_eq!((queue.due_op(later), queue.deadline()), (None, None));
-        // The file is updated every `ACKS_PER_WATERMARK` acknowledgments, and cleared after the
-        // last one.
+        // The queue requests a write to the backlog file after every `ACKS_PER_WATERMARK`
+        // acknowledgments. When all saved messages are acknowledged, the queue requests that the
+        // file be cleared.
         (0..ACKS_PER_WATERMARK - 1).for_each(|seq| queue.ack(seq));
         assert_eq!(queue.due_op(later), None);
         queue.ack(ACKS_PER_WATERMARK - 1);

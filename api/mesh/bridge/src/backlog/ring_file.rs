@@ -14,7 +14,8 @@ use std::{
 use bytes::Bytes;
 use heliograph_mesh_wire::stream::MqttProxyMessage;
 
-/// Slot size, equal to the sector size that all disks and SD cards support.
+/// Size of one slot of the backlog file. A slot holds at most one message. The size equals the
+/// sector size that all disks and SD cards support.
 const SLOT_BYTES: usize = 512;
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 16;
@@ -32,13 +33,15 @@ pub(super) struct RingFile {
     file: File,
     /// Capacity of the file, in envelopes.
     slots: u64,
-    /// Number of watermark writes so far. Used to alternate between the two watermark slots.
+    /// Number of times that the watermark (the sequence number of the oldest unacknowledged
+    /// message) was written. The file has two places for the watermark, and this count selects the
+    /// next one.
     watermarks_written: u64,
 }
 
 impl RingFile {
-    /// Opens or creates a file of at most `max_bytes` and returns its pending messages. Skips
-    /// corrupt slots.
+    /// Opens or creates a backlog file of at most `max_bytes`. Also returns the unacknowledged
+    /// messages in the file, skipping corrupt messages.
     pub(super) fn open(
         path: &Path,
         max_bytes: u64,
@@ -47,15 +50,16 @@ impl RingFile {
         let mut ring = Self { file: open(path)?, slots, watermarks_written: 0 };
         let (recovered, layout_matches) = ring.recover()?;
         if !layout_matches {
-            // The configured size has changed. Write a complete new file, then atomically replace
-            // the old one.
+            // The configured size of the backlog file has changed. Write the messages to a new file
+            // of that size, then atomically replace the old file.
             let tmp_path = path.with_extension("new");
             fs::remove_file(&tmp_path).or_else(ignore_not_found)?;
             ring = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
             ring.write(&recovered, recovered.first().map_or(0, |(seq, _)| *seq))?;
             fs::rename(&tmp_path, path)?;
         } else if recovered.is_empty() {
-            // Sequence numbers restart at 0, so a stale watermark would hide new messages.
+            // Clear the file, because sequence numbers now restart at 0. Otherwise the file's old
+            // record of acknowledged sequence numbers would make new messages look acknowledged.
             ring.clear()?;
         }
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -68,8 +72,8 @@ impl RingFile {
         self.slots
     }
 
-    /// Reads the pending messages in order. Also returns whether the file's layout matches the
-    /// current slot count.
+    /// Reads the unacknowledged messages from the backlog file, oldest first. Also returns whether
+    /// the file's layout matches the configured capacity.
     fn recover(&mut self) -> io::Result<(Vec<(u64, MqttProxyMessage)>, bool)> {
         let slots = self.file.metadata()?.len() / SLOT_BYTES as u64;
         let (mut first_seq, mut layout_matches) = (0, slots <= WATERMARK_SLOTS + self.slots);
@@ -87,8 +91,8 @@ impl RingFile {
             }
         }
         recovered.sort_unstable_by_key(|(seq, _)| *seq);
-        // Messages below the watermark were acknowledged, and only the newest `slots` messages fit
-        // in the ring.
+        // Discard messages before `first_seq`, because the relay has acknowledged them. Of the
+        // rest, keep only the newest messages that fit in the file.
         let last_seq = recovered.last().map_or(0, |(seq, _)| *seq);
         recovered.retain(|(seq, _)| *seq >= first_seq && last_seq - seq < self.slots);
         Ok((recovered, layout_matches))
@@ -98,7 +102,8 @@ impl RingFile {
         WATERMARK_SLOTS + seq % self.slots
     }
 
-    /// Writes `messages`, sets the watermark to `first_seq`, and syncs the file.
+    /// Writes `messages` to the backlog file, records that all messages before `first_seq` are
+    /// acknowledged, and syncs the file.
     pub(super) fn write(
         &mut self,
         messages: &[(u64, MqttProxyMessage)],
@@ -108,8 +113,8 @@ impl RingFile {
             let slot = encode_slot(*seq, Some(message));
             self.file.write_all_at(&slot, self.slot_index(*seq) * SLOT_BYTES as u64)?;
         }
-        // Alternate between two watermark slots, so that one survives a power failure during the
-        // write.
+        // Write `first_seq` to two places in turn, so that the previous value survives a power
+        // failure during the write.
         let offset = self.watermarks_written % WATERMARK_SLOTS * SLOT_BYTES as u64;
         self.watermarks_written += 1;
         self.file.write_all_at(&encode_slot(first_seq, None), offset)?;
@@ -139,7 +144,8 @@ fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// Encodes a message slot, or a watermark slot if `message` is `None`.
+/// Encodes one fixed-size record (a slot) of the backlog file. If `message` is `None`, the record
+/// marks all messages before `seq` as acknowledged.
 fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
     let mut slot = [0; SLOT_BYTES];
     slot[4] = VERSION;

@@ -64,14 +64,16 @@ pub(crate) enum RadioEvent {
     Publish(MqttProxyMessage),
     /// The radio received a decrypted packet or a delivery report.
     Received(Packet),
-    /// The radio accepted the message with this token.
+    /// The radio accepted a message from the relay. The token identifies the message, so that the
+    /// bridge can acknowledge it.
     Accepted(AckToken),
-    /// The radio rejected a text. Holds the token, the packet id and the error code.
+    /// The radio rejected a text message from the relay. Holds the token for acknowledging the MQTT
+    /// message, the mesh packet id and the error code.
     Rejected(AckToken, u32, i32),
 }
 
-/// Identifies a message from the relay. Includes the connection id, because MQTT packet ids restart
-/// on each connection.
+/// Identifies an MQTT message from the relay, so that the bridge can acknowledge it later. The
+/// connection id is included because each connection reuses the same MQTT packet ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckToken {
     pub(crate) connection_id: u64,
@@ -171,10 +173,11 @@ impl RadioTask {
             let mut backoff = std::pin::pin!(sleep(failover.on_failure(started_at.elapsed())));
             loop {
                 tokio::select! {
-                    biased; // Reconnect as soon as the backoff ends, even if commands are queued.
+                    biased; // Poll the timer first, so that queued messages cannot delay the reconnect.
                     () = &mut backoff => break,
-                    // Drop commands without acknowledging them, so that the relay redelivers them.
-                    // A closed channel means shutdown.
+                    // The radio is disconnected, so drop messages for it without acknowledging
+                    // them. The relay sends them again later. If the channel is closed, the bridge
+                    // is shutting down.
                     command = self.commands.recv() => drop(command.ok_or(HandleDropped)?),
                 }
             }
@@ -189,7 +192,8 @@ impl RadioTask {
         let mut session = RadioSession::new(Instant::now());
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut accepted = None;
-        // Token of the text that is waiting for the radio's queue status.
+        // Acknowledgment token of the last text message, kept until the radio reports whether it
+        // queued the text for transmission.
         let mut pending_text = None;
         loop {
             let out = session.take_output();

@@ -1,4 +1,4 @@
-//! Parses and opens the radio's address, which is a serial port or a TCP endpoint.
+//! Parses the radio's address and connects to it. The address is a serial port or a TCP endpoint.
 
 use std::{convert::Infallible, fmt, io, path::PathBuf, str::FromStr, time::Duration};
 

@@ -68,7 +68,8 @@ pub(super) struct RadioSession {
     request_config_at: Option<Instant>,
     /// Earliest time at which the next message may be forwarded to the radio.
     next_send_at: Option<Instant>,
-    /// Packet id and deadline of the text that is waiting for a queue status.
+    /// The text message for which the radio has not yet reported whether it was queued for
+    /// transmission. Holds the packet id and the time at which to stop waiting.
     pending_text: Option<(u32, Instant)>,
     last_received_at: Instant,
     last_sent_at: Instant,
@@ -123,8 +124,9 @@ impl RadioSession {
         self.next_send_at.is_none() && self.pending_text.is_none()
     }
 
-    /// Queues a message for the radio. Returns `false` if it does not fit in a frame. A forwarded
-    /// text later produces [`RadioSessionEvent::Queued`].
+    /// Queues a message to be written to the radio. Returns `false` if the message is too large for
+    /// one frame of the radio's protocol. If the message is a text, the session later reports the
+    /// radio's response as [`RadioSessionEvent::Queued`].
     pub(super) fn forward(&mut self, payload: ToRadioPayload, now: Instant) -> bool {
         let text_id = match &payload {
             ToRadioPayload::Packet(packet) => Some(packet.id),
@@ -189,8 +191,9 @@ impl RadioSession {
             .map(|(id, _)| RadioSessionEvent::Queued(id, 0))
     }
 
-    /// Evaluates the received configuration. Returns `None` if part of it was lost, in which case
-    /// it is requested again later.
+    /// Checks the configuration that the radio sent, and returns an event that says whether the
+    /// radio can be used. Returns `None` if the configuration is incomplete. The session then
+    /// requests it again later.
     fn evaluate_config(&mut self, now: Instant) -> Option<RadioSessionEvent> {
         let number = self.number.filter(|number| number.is_unicast())?;
         let mqtt = self.mqtt.as_ref()?;

@@ -166,8 +166,9 @@ impl MqttSession {
         self.in_flight.push_back(InFlight { id, seq, sent_at: now });
     }
 
-    /// Publishes at QoS 0. Used for status messages that must precede a PUBACK and only matter on
-    /// this connection.
+    /// Publishes a message at QoS 0, so the relay does not acknowledge it. Used to report a
+    /// rejected text before the PUBACK for that text is sent. Such a report matters only on the
+    /// current connection.
     pub(crate) fn publish_qos0(&mut self, message: MqttProxyMessage) {
         self.send_publish(None, message);
     }

@@ -32,8 +32,8 @@ async fn wait_for_event<T>(
     timeout(TEST_TIMEOUT, found).await.expect("timed out waiting for a simulator event")
 }
 
-/// Returns the next JSON message on `topic` and the packet ids that the bridge acknowledged before
-/// it. Acknowledges every message from the bridge.
+/// Reads from the bridge until it publishes a JSON message on `topic`. Returns that message and the
+/// packet ids of all PUBACKs read before it. Acknowledges every message that the bridge publishes.
 async fn next_json(conn: &mut MqttConn<TcpStream>, topic: &str) -> (Value, Vec<u16>) {
     let mut acked = Vec::new();
     loop {
@@ -81,7 +81,8 @@ async fn node_ignoring_mqtt_is_reached_in_plaintext_mode() {
     });
     assert_eq!(text.await, (gateway, "Alice [web]: hello".into()));
 
-    // The reply stays in the backlog until the bridge reconnects to the relay.
+    // Close the relay connection before the radio replies. The bridge must keep the reply and
+    // deliver it after reconnecting.
     drop(conn);
     radio.send_text(1, gateway, "hello \"Alice\"").await;
     wait_for_event(&mut radio, |event| {

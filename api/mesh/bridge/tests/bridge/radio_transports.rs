@@ -41,7 +41,7 @@ pub(crate) async fn send_encrypted_hello(
     let channel = Channel::new("LongFast", &[1]).unwrap();
     let key = SecretKey::new([1; 32]);
     let web_user = NodeNum::from_public_key(&key.public_key());
-    // Skip older messages until the radio's node info arrives.
+    // Skip all messages until the radio announces its name and public key (its node info).
     let radio_user = loop {
         let user =
             decrypt_envelope(&conn.recv_and_ack().await.data).ok().and_then(|data| data.as_user());

@@ -50,7 +50,8 @@ pub(crate) struct BridgeProcess {
 }
 
 impl BridgeProcess {
-    /// Starts the bridge in `dir` with the password `secret`.
+    /// Starts a bridge process with `dir` as its working directory. The bridge logs in with the
+    /// password "secret".
     pub(crate) fn start(dir: &Path, radio: &str, relays: &str, extra_args: &[&str]) -> Self {
         fs::write(dir.join("password"), "secret\n").unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph-bridge"))
@@ -99,7 +100,8 @@ impl BridgeProcess {
     }
 }
 
-/// A fake relay node controlled by the test.
+/// A fake Heliograph server that accepts the bridge's connections. The test decides how it
+/// responds.
 pub(crate) struct FakeRelay(pub(crate) TcpListener);
 
 impl FakeRelay {

@@ -79,14 +79,15 @@ impl Fixture {
         self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap().jobs
     }
 
-    /// Returns `true` if the gateway has announced Alice.
+    /// Returns `true` if the gateway has broadcast the name and public key of the test user Alice.
     fn is_alice_announced(&mut self, gateway: u32) -> bool {
         let schedule =
             self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap();
         schedule.announced.contains(&WEB_USER)
     }
 
-    /// Transmits the gateway's first job and returns its packet id.
+    /// Simulates that the gateway transmits its first queued message. Returns the message's packet
+    /// id, or `None` if nothing is queued.
     fn transmit(&mut self, gateway: u32) -> Option<u32> {
         let (key, job) = self.jobs(gateway).into_iter().next()?;
         let complete =
@@ -131,7 +132,8 @@ fn message_moves_from_pending_to_delivered() {
             MessageState::Delivered
         ]
     );
-    // No leftover job or timer may change the message later.
+    // A day later, the message must still be `Delivered` and the gateway's queue must be empty.
+    // This checks that the delivery left no timer or queued packet behind.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!((mesh.state("m"), mesh.jobs(9).len()), (MessageState::Delivered, 0));
 }
@@ -162,7 +164,8 @@ fn send_to_unknown_radio_fails_without_consuming_rate_limit() {
         assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Failed));
         assert_eq!(mesh.message("m").reason, Some(FailureReason::UnknownNode));
     }
-    // The failed sends must not have consumed the rate limit.
+    // The 10 failed sends must not count toward the rate limit, so the account can still send a
+    // full burst of 5 messages.
     mesh.hear_radio(9);
     for (packet, id) in (10..).zip(["a", "b", "c", "d", "e"]) {
         assert_eq!(mesh.send(id, &[packet]), Ok(MessageState::Queued));
@@ -195,7 +198,7 @@ fn unacknowledged_packet_fails_after_three_attempts_but_accepts_late_ack() {
         (MessageState::Failed, Some(FailureReason::NoAcknowledgement))
     );
     assert_eq!(mesh.transmit(9), None);
-    // A late acknowledgment still marks the message as delivered.
+    // An acknowledgment that arrives after the message has failed changes its state to `Delivered`.
     mesh.report_status(5, 0);
     assert_eq!(mesh.state("m"), MessageState::Delivered);
 }
@@ -206,10 +209,12 @@ fn undecryptable_packet_is_retried_with_next_packet_id() {
     mesh.send("m", &[5, 6]).unwrap();
     assert_eq!(mesh.transmit(9), Some(5));
     mesh.report_status(5, 35);
-    // The sender must be announced again before the next packet.
+    // The radio reported that it does not know Alice's key. The gateway must broadcast her key
+    // again before it transmits the second packet.
     assert!(!mesh.is_alice_announced(9));
     assert_eq!(mesh.transmit(9), Some(6));
-    // An error for the superseded packet is ignored.
+    // A repeated error for packet 5 is ignored, because packet 6 has replaced it. The error for
+    // packet 6 makes the message fail.
     mesh.report_status(5, 35);
     mesh.report_status(6, 35);
     let row = mesh.message("m");
@@ -220,7 +225,8 @@ fn undecryptable_packet_is_retried_with_next_packet_id() {
 fn second_gateway_takes_over_after_timeout() {
     let mut mesh = Fixture::new(&[8, 9]);
     mesh.send("m", &[5]).unwrap();
-    // The job goes to the gateway that heard the radio most recently.
+    // The message is queued only at gateway 9, which received a packet from the radio most
+    // recently.
     assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (1, 0));
     mesh.0.advance(61 * SECOND);
     assert!(mesh.message("m").is_delayed);
@@ -291,7 +297,8 @@ fn duplicate_inbound_message_is_stored_once() {
             .unwrap()
     };
     let first = receive(WEB_USER, inbound(9));
-    // A duplicate from another gateway is acknowledged again, with a new packet id.
+    // The same message arrives through a second gateway. It is acknowledged again, and this
+    // acknowledgment has its own packet id.
     let second = receive(WEB_USER, inbound(8));
     assert!(first.ack_id.is_some() && second.ack_id.is_some() && first.ack_id != second.ack_id);
     assert_eq!((first.should_push, second.should_push), (true, false));
@@ -315,7 +322,8 @@ fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
         received.unwrap().ack_id.is_some()
     };
     for month in 0..2 {
-        // Duplicates count once and are acknowledged even after the quota is exhausted.
+        // The quota is 5 messages from radios per month, so packet 6 is rejected. Repeated packets
+        // do not use the quota, and are acknowledged even when the quota is exhausted.
         let acks = [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
         assert_eq!(acks, [true, true, true, true, true, true, false, true], "month {month}");
         mesh.0.advance(BILLING_MONTH);
@@ -365,7 +373,8 @@ fn untransmitted_message_is_refunded_to_quota() {
     let is_quota_exceeded =
         |result| matches!(result, Err(SendError::Quota(QuotaError::Exhausted(_))));
     assert!(is_quota_exceeded(mesh.send("c", &[7])));
-    // Both messages fail within a day. Only the one that was never transmitted is refunded.
+    // Messages "a" and "b" both fail within a day. Only "b" is refunded to the quota, because no
+    // gateway transmitted it.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!([mesh.state("a"), mesh.state("b")], [MessageState::Failed; 2]);
     assert!(mesh.send("d", &[8]).is_ok());
@@ -385,7 +394,7 @@ fn block_by_either_side_stops_messages() {
             })
             .unwrap();
     };
-    // A block also cancels pending deliveries.
+    // When the radio blocks all web users, the message that is already queued fails too.
     apply_block(&mut mesh, BlockChange::Block(ALL_WEB_USERS));
     assert_eq!((mesh.state("a"), mesh.transmit(9)), (MessageState::Failed, None));
     assert_eq!(mesh.send("b", &[6]), Ok(MessageState::Failed));
@@ -393,7 +402,8 @@ fn block_by_either_side_stops_messages() {
     apply_block(&mut mesh, BlockChange::Block(WEB_USER));
     apply_block(&mut mesh, BlockChange::Unblock(ALL_WEB_USERS));
     assert_eq!(mesh.send("c", &[7]), Ok(MessageState::Queued));
-    // Now the web user blocks the radio.
+    // Test the opposite direction: the web user blocks the radio. The user can then neither send to
+    // the radio nor receive from it.
     let alice = account_entity("alice");
     mesh.0.transact(&alice, |txn| BLOCKED_NODES.insert(txn, RADIO, 9)).unwrap();
     assert_eq!(mesh.send("d", &[8]), Err(SendError::Blocked));
@@ -421,7 +431,8 @@ fn bulk_send_is_all_or_nothing() {
         let plans = mesh.1.clone();
         mesh.0.transact(&account_entity("alice"), |txn| send(txn, ("alice", &plans), requests))
     };
-    // Each message to an unknown radio fails separately, and the rate limit is refunded once.
+    // Send 100 messages to unknown radios in one request. Each message fails. The request counted
+    // once toward the rate limit, so it must be refunded only once.
     let all: Vec<_> = (0..100).map(|number| request(number, 1000 + number)).collect();
     send_all(&mut mesh, &all).unwrap();
     assert_eq!((mesh.state("m0"), mesh.state("m99")), (MessageState::Failed, MessageState::Failed));
@@ -496,7 +507,8 @@ fn gateway_serves_at_most_twenty_active_senders() {
             .unwrap();
     }
     assert_eq!(mesh.jobs(9), []);
-    // The job waits until an active sender has been idle for an hour.
+    // The gateway already has the maximum of 20 active senders. Alice's message waits until one of
+    // them has sent nothing for an hour.
     mesh.0.advance(3599 * SECOND);
     assert_eq!(mesh.jobs(9), []);
     mesh.0.advance(SECOND);
@@ -505,13 +517,15 @@ fn gateway_serves_at_most_twenty_active_senders() {
 
 #[test]
 fn new_gateway_takes_stalled_message_and_retries_rotate() {
-    // The radio's only gateway goes offline, and then a new gateway hears the radio.
+    // The message is queued at gateway 9, which never transmits it. When gateway 8 receives a
+    // packet from the radio, the message must go to gateway 8.
     let mut mesh = Fixture::new(&[9]);
     mesh.send("a", &[5]).unwrap();
     mesh.0.advance(600 * SECOND);
     mesh.hear_radio(8);
     assert_eq!((mesh.transmit(8), mesh.transmit(9)), (Some(5), None));
-    // Retries rotate through gateways, because a radio link may work in only one direction.
+    // The radio does not acknowledge the message, so the retry uses the other gateway. A gateway
+    // that can receive from a radio cannot always reach it.
     mesh.0.advance(60 * SECOND);
     assert_eq!((mesh.transmit(8), mesh.transmit(9)), (None, Some(5)));
 }
@@ -548,7 +562,8 @@ fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
         mesh.0.transact(&account_entity("alice"), receive).unwrap().ack_id.is_some()
     };
     assert!(receive(1, 77) && receive(2, 77) && receive(2, 77));
-    // A flood of forged messages hits the inbound rate limit.
+    // Send 100 more messages through the same gateway. The rate limit for messages from radios
+    // accepts only 29 of them.
     let accepted = (100..200).filter(|packet| receive(1, *packet)).count();
     assert_eq!(accepted, 29);
     let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
@@ -573,8 +588,8 @@ fn plaintext_uses_only_text_capable_gateways() {
     assert_eq!(mesh.send_contents("n", text("n", "ho")), Err(SendError::DuplicateId));
     assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (0, 1));
     let packet = mesh.transmit(8).unwrap();
-    // An acknowledgment for an encrypted packet with the same id does not match the plaintext
-    // message.
+    // The radio acknowledges an encrypted packet that has the same packet id. This must not mark
+    // the plaintext message as delivered.
     mesh.report_status(packet, 0);
     assert_eq!(mesh.state("n"), MessageState::Transmitted);
     mesh.ack_text(8, packet);
@@ -634,7 +649,8 @@ fn delivered_plaintext_sets_reply_target() {
         None,
         "the reply target should apply only to the sending gateway"
     );
-    // A blocked web user no longer receives replies.
+    // After the radio blocks the web user, the radio's replies are no longer delivered to that
+    // user.
     let stop = |txn: &mut Transaction<'_>| {
         nodes::apply_command(txn, 1, Some(BlockChange::Block(WEB_USER)), true)
     };
