@@ -173,7 +173,7 @@ impl RadioTask {
             let mut backoff = std::pin::pin!(sleep(failover.on_failure(started_at.elapsed())));
             loop {
                 tokio::select! {
-                    biased; // Poll the timer first, so that queued messages cannot delay the reconnect.
+                    biased; // Poll the timer first, so queued messages cannot delay reconnecting.
                     () = &mut backoff => break,
                     // The radio is disconnected, so drop messages for it without acknowledging
                     // them. The relay sends them again later. If the channel is closed, the bridge
