@@ -90,7 +90,7 @@ impl Http01Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entity::ChallengeResponse;
+    use crate::renewal_state::ChallengeResponse;
 
     fn http01_server(public_url: Option<&str>) -> Http01Server {
         let resolver = Arc::new(CertResolver::default());

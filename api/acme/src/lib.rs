@@ -29,9 +29,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod entity;
 mod http01;
 mod order;
+mod renewal_state;
 mod resolver;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
@@ -48,9 +48,9 @@ use tokio::{
 };
 
 use crate::{
-    entity::{DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal},
     http01::Http01Server,
     order::{HttpsClient, deadline, order_certificate},
+    renewal_state::{DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal},
     resolver::CertResolver,
 };
 
@@ -173,7 +173,7 @@ impl AcmeFrontend {
 
 /// Returns this crate's entity handlers. Every node must register them, even if ACME is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
-    vec![Arc::new(entity::CertificateHandler)]
+    vec![Arc::new(renewal_state::CertificateHandler)]
 }
 
 impl Frontend for AcmeFrontend {
@@ -215,7 +215,7 @@ impl Inner {
     /// Loads the current certificate and challenges from the cluster into this node's resolver.
     async fn reload(&self, entities: &Entities) {
         let state = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((entity::certificate(txn)?, entity::challenges(txn)?))
+            Ok::<_, TxnError>((renewal_state::certificate(txn)?, renewal_state::challenges(txn)?))
         };
         let (issued, challenges) = loop {
             match entities.read(&entity_id(), deadline(), state).await {

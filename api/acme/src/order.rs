@@ -19,7 +19,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::{
     AcmeConfig, AcmeError,
-    entity::{self, CertificateRow, ChallengeResponse, entity_id},
+    renewal_state::{self, CertificateRow, ChallengeResponse, entity_id},
 };
 
 /// Timeout for reading or writing the ACME state in the cluster.
@@ -71,7 +71,7 @@ pub(crate) async fn order_certificate(
         && problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:accountDoesNotExist")
     {
         // The next attempt creates a new account.
-        let delete = entity::delete_account;
+        let delete = renewal_state::delete_account;
         entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), delete).await?;
     }
     let mut order = order?;
@@ -87,7 +87,7 @@ pub(crate) async fn order_certificate(
     let directory_url = config.directory_url.clone();
     let issued =
         CertificateRow { names, directory_url, requested_at_ms: 0, chain, key, validity_ms };
-    let store = |txn: &mut Transaction<'_>| entity::put_certificate(txn, &issued);
+    let store = |txn: &mut Transaction<'_>| renewal_state::put_certificate(txn, &issued);
     Ok(entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?)
 }
 
@@ -97,7 +97,7 @@ async fn load_or_create_account(
     https: &HttpsClient,
     entities: &Entities,
 ) -> Result<Account, AcmeError> {
-    let stored = |txn: &mut Transaction<'_>| entity::account(txn, &config.directory_url);
+    let stored = |txn: &mut Transaction<'_>| renewal_state::account(txn, &config.directory_url);
     let stored = entities.read(&entity_id(), deadline(), stored).await?;
     let builder = Account::builder_with_http(Box::new(https.clone()));
     if let Some(stored) = stored {
@@ -115,8 +115,9 @@ async fn load_or_create_account(
     let (account, credentials) =
         builder.create(&new_account, config.directory_url.clone(), None).await?;
     let credentials = serde_json::to_string(&credentials).map_err(|_| AcmeError::Malformed)?;
-    let row = entity::AccountRow { directory_url: config.directory_url.clone(), credentials };
-    let store = |txn: &mut Transaction<'_>| entity::put_account(txn, &row);
+    let row =
+        renewal_state::AccountRow { directory_url: config.directory_url.clone(), credentials };
+    let store = |txn: &mut Transaction<'_>| renewal_state::put_account(txn, &row);
     entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?;
     Ok(account)
 }
@@ -162,7 +163,8 @@ async fn complete_challenges(
     if responses.is_empty() {
         return Ok(());
     }
-    let publish_challenges = |txn: &mut Transaction<'_>| entity::set_challenges(txn, &responses);
+    let publish_challenges =
+        |txn: &mut Transaction<'_>| renewal_state::set_challenges(txn, &responses);
     entities
         .transact(&entity_id(), entities.new_idempotency_key(), deadline(), publish_challenges)
         .await?;

@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, pem::P
 
 use crate::{
     AcmeError,
-    entity::{CertificateRow, ChallengeResponse},
+    renewal_state::{CertificateRow, ChallengeResponse},
 };
 
 /// This node's copy of the issued certificate and the pending challenge responses.

@@ -43,7 +43,7 @@
 //! - `service_node`: the relay's own mesh node, which receives STOP and START commands.
 //! - `accounts`, `billing`, `webhooks`, `push`, `messages`, `plans`, `blocks`, `nodes`, `gateways`:
 //!   the domains. Each has a service that handles its HTTP requests, usually in `routes.rs`. Its
-//!   state transitions are usually in `rules.rs`.
+//!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
 //! - `auth`: access tokens and account lookup.
 //! - `mqtt`: the MQTT endpoint.
 //! - `packets`: decoding and construction of Meshtastic packets.

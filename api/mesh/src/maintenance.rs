@@ -12,7 +12,7 @@ use metrics::{counter, gauge};
 use crate::{
     billing::{BillingService, OrderReconciler},
     cluster::ClusterClient,
-    gateways::rules,
+    gateways::jobs_and_neighbors,
     lease,
     metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
     model::gateway::{gateway_entity, gateway_list_entity},
@@ -53,7 +53,8 @@ impl Maintenance {
     }
 
     async fn tick(&self, reconciler: &mut OrderReconciler) -> Result<(), Problem> {
-        let gateways = self.cluster.read(&gateway_list_entity(), rules::list_gateways).await?;
+        let gateways =
+            self.cluster.read(&gateway_list_entity(), jobs_and_neighbors::list_gateways).await?;
         let holds_lease =
             !(gateways.is_empty() && self.billing.is_none()) && self.acquire_lease().await?;
         let mut stats = QueueStats::default();
@@ -61,7 +62,8 @@ impl Maintenance {
         // Only the cluster node that holds the maintenance lease reads the gateways' queues. All
         // other nodes report zero queued messages.
         for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
-            let status = self.cluster.read(&gateway_entity(number), rules::read_status).await?;
+            let status =
+                self.cluster.read(&gateway_entity(number), jobs_and_neighbors::read_status).await?;
             let oldest_ms = status.oldest_queued_ms.unwrap_or(now_ms);
             stats.messages += status.queued;
             stats.oldest_secs = stats.oldest_secs.max(now_ms.saturating_sub(oldest_ms) / 1000);

@@ -9,9 +9,9 @@ use heliograph_cluster_api::entities::Transaction;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
-    accounts::rules::{allocate_packet_ids, set_node},
+    accounts::lifecycle::{allocate_packet_ids, set_node},
     gateways,
-    messages::rules::{SendRequest, send},
+    messages::send_and_receive::{SendRequest, send},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         gateway::gateway_entity,
@@ -20,7 +20,7 @@ use crate::{
         },
         node::{NodeUser, node_entity},
     },
-    nodes::{self, rules::PacketOrigin},
+    nodes::{self, radio_delivery::PacketOrigin},
     packets::UplinkPayload,
     plans::{Plan, PlanCatalog},
     test_world::TestWorld,
@@ -96,8 +96,9 @@ impl Simulation {
             key,
         });
         let rx = RxMetadata { gateway: 9 + gateway, hops: 1, rssi: -90, snr: 8.5 };
-        let record =
-            |txn: &mut Transaction<'_>| nodes::rules::record_heard(txn, &payload, (rx, false));
+        let record = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::record_heard(txn, &payload, (rx, false))
+        };
         self.world.transact(&node_entity(10 + radio), record).unwrap();
     }
 
@@ -135,12 +136,14 @@ impl Simulation {
     /// Transmits the gateway's next job. Returns `false` if it has none.
     fn transmit(&mut self, gateway: u32) -> bool {
         let entity = gateway_entity(9 + gateway);
-        let schedule = self.world.transact(&entity, gateways::rules::read_schedule).unwrap();
+        let schedule =
+            self.world.transact(&entity, gateways::jobs_and_neighbors::read_schedule).unwrap();
         let Some((key, job)) = schedule.jobs.into_iter().next() else { return false };
         // In 10% of cases, the gateway dies before it confirms the transmission.
         if self.rng.random_bool(0.9) {
-            let complete =
-                |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, 9 + gateway);
+            let complete = |txn: &mut Transaction<'_>| {
+                gateways::jobs_and_neighbors::complete_job(txn, &key, 9 + gateway)
+            };
             self.world.transact(&entity, complete).unwrap();
         }
         let error = match self.rng.random_range(0..10) {
@@ -153,7 +156,7 @@ impl Simulation {
         let packet_id = job.content.packet_id;
         let origin = PacketOrigin::WebUser { number: job.sender.number, via_gateway: 9 + gateway };
         let report = |txn: &mut Transaction<'_>| {
-            nodes::rules::on_routing_status(txn, origin, packet_id, error)
+            nodes::radio_delivery::on_routing_status(txn, origin, packet_id, error)
         };
         self.world.transact(&node_entity(job.to), report).unwrap();
         true

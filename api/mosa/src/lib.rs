@@ -1,7 +1,7 @@
 //! MOSA frontend: a gateway for phones, over REST and WebSocket.
 //!
 //! - `routes`, `services`: the route table, and the construction of the services behind it.
-//! - `authorizer`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
+//! - `request_checks`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
 //! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
 //! - `socket`: WebSocket connections and Server-Sent Events.
@@ -34,7 +34,6 @@
 
 mod admin;
 mod auth;
-mod authorizer;
 mod bandwidth;
 pub mod codes;
 mod config;
@@ -47,6 +46,7 @@ mod ice_servers;
 mod messages;
 mod metrics;
 mod public_urls;
+mod request_checks;
 mod routes;
 mod services;
 mod socket;

@@ -15,7 +15,6 @@ use crate::{
         registration::RegistrationService,
         takeover_requests::{self, TakeoverService},
     },
-    authorizer::Authorizer,
     bandwidth::DeviceBandwidth,
     config::MosaConfig,
     devices::{
@@ -24,6 +23,7 @@ use crate::{
     files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
     messages::{builder::MessageBuilder, routes::MessageService},
     public_urls::PublicUrlCache,
+    request_checks::Authorizer,
     socket::{SocketService, SseService},
     status::StatusService,
 };

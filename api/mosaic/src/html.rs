@@ -7,10 +7,10 @@ use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference
 use heliograph_server::{HttpResponse, Problem, RequestContext, codes, escape_html, page_response};
 
 use crate::{
-    access::{AccessControl, ReaderContext},
     blocklist::Blocklist,
     error::MosaicError,
     limits::read::ReadLimiter,
+    read_access::{AccessControl, ReaderContext},
     records::store::RecordStore,
     requests::query::{MergeCursor, QueryHandler, QueryPlan},
 };

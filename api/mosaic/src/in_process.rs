@@ -6,8 +6,8 @@ use heliograph_cluster_api::Cluster;
 use heliograph_server::{CpuBudget, Io, MemoryBudget};
 
 use crate::{
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     net::{
         connection::IO_TIMEOUT,
         stream::{self, Handlers},

@@ -2,15 +2,18 @@
 //!
 //! - `routes`, `services`: frontend registration, and the construction of all services.
 //! - `net`, `in_process`: connections over QUIC, TCP, WebSocket and in-process pipes.
-//! - `client`, `writer`: a connected client, and the stream that carries its responses.
+//! - `connected_client`, `response_writer`: a connected client, and the stream that carries its
+//!   responses.
 //! - `requests`: handlers that submit, get, query, subscribe to and withdraw records.
 //! - `records`: record storage, with one entity per author and one per tag.
 //! - `blobs`: data that is too large for a record.
-//! - `verifier`: signature verification on blocking threads.
-//! - `access`, `write_checks`, `limits`: read access, write access and per-address rate limits.
-//! - `storage`, `lease`: Mosaic's share of the disk, and the quota and expiry of anonymous data.
-//! - `usage`: admin endpoints that list and prune stored data.
-//! - `users`: the users that this server serves, and its roles for them.
+//! - `signature_verifier`: signature verification on blocking threads.
+//! - `read_access`, `write_services`, `limits`: read access, write access and per-address rate
+//!   limits.
+//! - `disk_admission`, `anonymous_lease`: Mosaic's share of the disk, and the quota and expiry of
+//!   anonymous data.
+//! - `usage_routes`: admin endpoints that list and prune stored data.
+//! - `publishing_policy`: the users that this server serves, and which records it stores.
 //! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
 //! - `blocklist`, `moderation`: hidden content, the moderation log and the approval queue.
 //! - `html`: web pages that show public records.
@@ -38,32 +41,32 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod access;
+mod anonymous_lease;
 mod blobs;
 mod blocklist;
-mod client;
 mod config;
+mod connected_client;
 mod dht;
+mod disk_admission;
 mod error;
 mod html;
 mod identity;
 mod in_process;
-mod lease;
 mod limits;
 mod metrics;
 mod moderation;
 mod net;
+mod publishing_policy;
+mod read_access;
 mod records;
 mod requests;
+mod response_writer;
 mod routes;
 mod services;
-mod storage;
+mod signature_verifier;
 mod timeout;
-mod usage;
-mod users;
-mod verifier;
-mod write_checks;
-mod writer;
+mod usage_routes;
+mod write_services;
 
 pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
 pub use in_process::InProcessServer;

@@ -12,23 +12,23 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    anonymous_lease::{LedgerHandler, ledger_entity},
     blobs::rows::BlobHandler,
     blocklist::rows::{MODERATION, moderation_entity},
     config::{InboxPolicy, MosaicConfig},
     dht::DHT_PUBLICATIONS,
     html::PageService,
     identity::ServerIdentity,
-    lease::{LedgerHandler, ledger_entity},
     metrics::METRICS,
     moderation::{approval::ApprovalQueue, routes::ModerationService},
     net::{
         connection,
         websocket::{self, WebSocketEndpoint},
     },
+    publishing_policy::{USERS, UserService},
     records::{AuthorHandler, TagHandler, rows::SERVER},
     services::Services,
-    usage::UsageService,
-    users::{USERS, UserService},
+    usage_routes::UsageService,
 };
 
 /// The ALPN protocol id of Mosaic.

@@ -6,25 +6,25 @@ use heliograph_cluster_api::Cluster;
 use heliograph_server::CpuBudget;
 
 use crate::{
-    access::AccessControl,
     blobs::{store::BlobStore, upload::BlobUploader},
     blocklist::Blocklist,
     config::MosaicConfig,
     dht::{client::DhtClient, lookup::DhtLookup, publish::DhtPublisher},
+    disk_admission::StorageAdmission,
     html::PageService,
     identity::ServerIdentity,
     limits::{read::ReadLimiter, write::WriteLimiter},
     moderation::{approval::ApprovalQueue, routes::ModerationService},
     net::stream::Handlers,
+    publishing_policy::UserService,
+    read_access::AccessControl,
     records::store::RecordStore,
     requests::{
         get::GetHandler, query::QueryHandler, submit::SubmissionHandler,
         subscribe::SubscriptionHandler, withdraw::WithdrawalHandler,
     },
-    storage::StorageAdmission,
-    usage::UsageService,
-    users::UserService,
-    write_checks::WriteChecks,
+    usage_routes::UsageService,
+    write_services::WriteChecks,
 };
 
 /// The services that routes, listeners and background tasks use.

@@ -10,7 +10,7 @@ use crate::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig, ServerStartError,
     TlsError,
     builder::{DedicatedListener, DedicatedQuicListener, Registrations},
-    connection::{drain::DrainController, state::ListenerState},
+    connection::{admission::ListenerState, drain::DrainController},
     http::{
         handler::HttpHandler,
         router::{Dispatcher, Router},

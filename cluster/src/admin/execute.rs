@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{
     LEADER_RETRY_BACKOFF,
     client::{AdminClient, REPORT_TIMEOUT},
-    upgrade,
+    feature_activation,
 };
 use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
@@ -75,7 +75,7 @@ pub(super) async fn execute_command(
         }
         AdminCommand::FinishUpgrade => {
             let observations = client.observe_members(&topology, deadline).await;
-            inputs.features = upgrade::features_to_activate(&topology, &observations)?;
+            inputs.features = feature_activation::features_to_activate(&topology, &observations)?;
         }
         _ => {}
     }

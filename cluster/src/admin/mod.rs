@@ -8,23 +8,23 @@
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
 //! - `backup`, `snapshots`: take consistent snapshots of all groups.
 //! - `dead_letters`: lists, retries and discards dead letters.
-//! - `operations`: starts a rebalance, adjusts the date, and accepts the loss of blobs.
+//! - `leader_operations`: starts a rebalance, adjusts the date, and accepts the loss of blobs.
 //! - `controller_handle`: passes a rebalance request to the placement controller.
-//! - `upgrade`: decides whether an upgrade can be finished.
+//! - `feature_activation`: decides whether an upgrade can be finished, which enables new features.
 
 mod backup;
 mod client;
 mod controller_handle;
 mod dead_letters;
 mod execute;
+mod feature_activation;
 mod handler;
 mod health_reasons;
+mod leader_operations;
 mod node_report;
-mod operations;
 mod service;
 mod snapshots;
 mod status;
-mod upgrade;
 mod voter_health;
 mod wire;
 

@@ -17,7 +17,7 @@ use super::{
     dead_letters,
     execute::execute_command,
     handler::AdminHandler,
-    operations,
+    leader_operations,
     status::{StatusInputs, build_status},
     wire::{self, AdminRequest, AdminResponse},
 };
@@ -149,7 +149,7 @@ impl ClusterAdmin for AdminService {
     }
 
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
-        Box::pin(operations::rebalance(&self.client, deadline))
+        Box::pin(leader_operations::rebalance(&self.client, deadline))
     }
 
     fn adjust_clock(
@@ -157,7 +157,7 @@ impl ClusterAdmin for AdminService {
         action: ClockAction,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>> {
-        Box::pin(operations::adjust_clock(&self.client, action, deadline))
+        Box::pin(leader_operations::adjust_clock(&self.client, action, deadline))
     }
 
     fn pending_issues(
@@ -177,7 +177,7 @@ impl ClusterAdmin for AdminService {
     }
 
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
-        Box::pin(operations::accept_blob_loss(&self.client, deadline))
+        Box::pin(leader_operations::accept_blob_loss(&self.client, deadline))
     }
 
     fn salvage(

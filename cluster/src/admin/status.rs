@@ -10,9 +10,9 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
+    feature_activation,
     health_reasons::health_reasons,
     node_report::NodeObservation,
-    upgrade,
     voter_health::{self, Reports},
     wire::GroupReport,
 };
@@ -72,7 +72,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         groups,
         moves,
         settings: inputs.topology.visible_settings(),
-        upgrade: upgrade::pending_upgrade(inputs.topology, &inputs.observations),
+        upgrade: feature_activation::pending_upgrade(inputs.topology, &inputs.observations),
         alarms,
         reasons,
     }
@@ -461,8 +461,8 @@ mod tests {
             });
             let observations = (1..).map(NodeId).zip(reported).collect();
             (
-                upgrade::pending_upgrade(&topology, &observations),
-                upgrade::features_to_activate(&topology, &observations),
+                feature_activation::pending_upgrade(&topology, &observations),
+                feature_activation::features_to_activate(&topology, &observations),
             )
         };
         let pending = |older: &[u16], silent: &[u16]| {

@@ -120,7 +120,7 @@ pub(crate) async fn disk_usage(process: &Process, health: &NodeHealth) -> Option
 
 async fn probe(replicas: &Replicas) {
     // Ignore a write error, because this function only detects a disk that hangs. The log store
-    // reports the error in its health status, and the `fail_safe` module handles it.
+    // reports the error in its health status, and the `disk_fail_safe` module handles it.
     let _ = write_durably(replicas.stores.log.as_ref(), |log, done| log.probe(done)).await;
 }
 

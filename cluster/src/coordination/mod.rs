@@ -4,12 +4,13 @@
 //! - `metadata_client`: sends requests to the leader of the metadata group.
 //! - `heartbeat`: exchanges heartbeats and runs the failure detector.
 //! - `election`, `drain`: replace a failed leader, and hand leaderships to other nodes.
-//! - `fail_safe`, `disk_watchdog`: give up leaderships when the disk fails, fills up or stalls.
+//! - `disk_fail_safe`, `disk_watchdog`: give up leaderships when the disk fails, fills up or
+//!   stalls.
 
 pub(crate) mod bootstrap;
+pub(crate) mod disk_fail_safe;
 pub(crate) mod disk_watchdog;
 pub(crate) mod drain;
 pub(crate) mod election;
-pub(crate) mod fail_safe;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;

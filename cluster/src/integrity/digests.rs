@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    state::IntegrityChecker,
+    checker::IntegrityChecker,
     wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
 };
 use crate::{

@@ -12,7 +12,7 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
-    state::IntegrityChecker,
+    checker::IntegrityChecker,
     wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory},
 };
 use crate::{

@@ -10,6 +10,7 @@
 //! A diverged replica is copied by [`quarantine`] before it is re-seeded, and [`salvage`] replays
 //! the messages in the copy.
 
+mod checker;
 mod digests;
 mod divergence;
 pub(crate) mod inspect;
@@ -17,7 +18,6 @@ mod monitor;
 mod progress_counter;
 mod quarantine;
 mod salvage;
-mod state;
 mod wire;
 
 use std::sync::Arc;
@@ -30,11 +30,11 @@ use self::wire::{IntegrityRequest, IntegrityResponse};
 use crate::rpc::node_wire;
 
 pub(crate) use self::{
+    checker::{IntegrityChecker, clear_counters},
     digests::compare_periodically,
     divergence::{has_diverged, should_accept_rpc},
     monitor::{on_peer_connected, run_monitor, save_copy},
     salvage::Salvager,
-    state::{IntegrityChecker, clear_counters},
 };
 
 /// Serves a peer's request. Returns `None` for an unknown request or a replica that is not running.

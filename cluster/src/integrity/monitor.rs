@@ -8,7 +8,7 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::{progress_counter, quarantine, state::IntegrityChecker};
+use super::{checker::IntegrityChecker, progress_counter, quarantine};
 use crate::{metadata::features::Feature, raft::ShardObserver};
 
 /// Time between two passes of the integrity monitor when no event wakes it.

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{
-    state::{IntegrityChecker, LocalRecord, write_record},
+    checker::{IntegrityChecker, LocalRecord, write_record},
     wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
@@ -235,7 +235,7 @@ mod tests {
     use heliograph_storage::MAX_VOTE_BYTES;
 
     use super::*;
-    use crate::integrity::state::PeerRecord;
+    use crate::integrity::checker::PeerRecord;
 
     #[test]
     fn largest_records_fit_in_vote_record() {

@@ -16,7 +16,7 @@ use heliograph_storage::{
 use openraft::RaftLogReader as _;
 use serde::{Deserialize, Serialize};
 
-use super::state::{IntegrityChecker, read_record, write_record};
+use super::checker::{IntegrityChecker, read_record, write_record};
 use crate::{
     machine::{RowKind, row_kind},
     metadata::group_ids::{QUARANTINE_GROUPS, shard_of},

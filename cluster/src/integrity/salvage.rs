@@ -13,9 +13,9 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
+    checker::{IntegrityChecker, write_record},
     monitor::update_alarms,
     quarantine::{self, CopyHeader},
-    state::{IntegrityChecker, write_record},
     wire::{self, IntegrityRequest, IntegrityResponse},
 };
 use crate::{

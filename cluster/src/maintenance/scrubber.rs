@@ -16,7 +16,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
-    blobs::LocalBlobs, coordination::fail_safe::FailSafe, health::NodeHealth,
+    blobs::LocalBlobs, coordination::disk_fail_safe::FailSafe, health::NodeHealth,
     metadata::group_ids::METADATA_GROUP, metrics, process::Process, raft::spawn_blocking,
     replicas::Replicas,
 };

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     coordination::{
         bootstrap::{self, Bootstrap},
+        disk_fail_safe::FailSafe,
         election::Elections,
-        fail_safe::FailSafe,
     },
     health::NodeHealth,
     integrity::{self, IntegrityChecker},

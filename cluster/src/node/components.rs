@@ -16,7 +16,7 @@ use crate::{
     },
     config::Stores,
     coordination::{
-        bootstrap::Bootstrap, election::Elections, fail_safe::FailSafe, heartbeat::Heartbeats,
+        bootstrap::Bootstrap, disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats,
         metadata_client::MetadataClient,
     },
     entities,

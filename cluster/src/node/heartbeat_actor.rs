@@ -8,7 +8,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
-    coordination::{election::Elections, fail_safe::FailSafe, heartbeat::Heartbeats},
+    coordination::{disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats},
     health::NodeHealth,
     membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
     metadata::{MetadataCommand, features, group_ids::METADATA_GROUP},

@@ -9,7 +9,6 @@ mod commit_piggyback;
 mod follower_progress;
 mod group;
 mod history;
-mod leadership;
 mod log_reversion;
 mod log_store;
 mod network;
@@ -17,6 +16,7 @@ mod replica_integrity;
 mod replica_state;
 #[cfg(test)]
 mod replica_state_tests;
+mod roles_and_events;
 mod rollback_gate;
 mod rpc;
 mod runtime;
@@ -28,7 +28,7 @@ mod storage_suite_tests;
 mod types;
 mod write_stall;
 
-pub use self::leadership::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
+pub use self::roles_and_events::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
 pub(crate) use self::{
     applied::AppliedState,
     blocking::spawn_blocking,

@@ -21,9 +21,9 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 use super::{
     applied::AppliedState,
     blocking::spawn_blocking,
-    leadership::{ShardObserver, ShardUsage},
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
+    roles_and_events::{ShardObserver, ShardUsage},
     types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
     write_stall::WriteStall,
 };

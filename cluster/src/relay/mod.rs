@@ -47,7 +47,7 @@ use self::{
         dispatch_signal::DispatchSignal,
         led_shards::LedShards,
         notifier::{NoticeSink, Notifier},
-        service::ShardService,
+        request_dispatch::ShardService,
     },
     router::ShardRouter,
     session::manager::SessionManager,

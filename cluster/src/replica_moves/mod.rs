@@ -4,5 +4,5 @@
 //! group's leader then changes the Raft membership to match.
 
 pub(crate) mod controller;
-mod reconcile;
+mod membership_steps;
 pub(crate) mod reconciler;

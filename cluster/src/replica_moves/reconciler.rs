@@ -21,7 +21,7 @@ use crate::{
         group_placement::Placement,
     },
     raft::{RaftGroup, RevertedReplicas, Role, incarnation_of, node_of},
-    replica_moves::reconcile::{self, ObservedMembership, ReconcileStep},
+    replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
     replicas::Replicas,
 };
 
@@ -122,7 +122,7 @@ impl ReconcilerState {
                 continue;
             }
             let Some(desired) = topology.placement_of(group.id) else { continue };
-            let step = reconcile::next_step(desired, &observe_membership(&group));
+            let step = membership_steps::next_step(desired, &observe_membership(&group));
             // Limit the number of shards whose new replicas catch up at the same time, counting
             // those that have already started. Groups are visited in a fixed order, so the earlier
             // groups go first.

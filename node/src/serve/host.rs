@@ -7,7 +7,7 @@ use std::{
 
 use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
 
-use super::certificates::CertificateMonitor;
+use super::certificate_reload::CertificateMonitor;
 
 /// Provides status information about this process and its data directory.
 #[derive(Debug)]

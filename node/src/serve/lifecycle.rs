@@ -12,9 +12,8 @@ use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    certificate_renewal,
-    certificates::CertificateMonitor,
-    components,
+    certificate_reload::CertificateMonitor,
+    certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
     systemd,

@@ -3,7 +3,7 @@
 //! - [`args`]: command-line arguments.
 //! - [`lifecycle`]: startup, the main loop and shutdown.
 //! - [`components`]: opens the stores and the network, and builds their configurations.
-//! - [`certificates`]: certificate reloading and expiry monitoring.
+//! - [`certificate_reload`]: certificate reloading and expiry monitoring.
 //! - [`certificate_renewal`]: automatic renewal of the node certificate.
 //! - [`disk_recovery`]: waits for a failed disk to recover, then restarts the process.
 //! - [`drift`]: reports configured values that the cluster does not use.
@@ -13,8 +13,8 @@
 //! - [`systemd`]: status notifications for systemd.
 
 mod args;
+mod certificate_reload;
 mod certificate_renewal;
-mod certificates;
 mod components;
 mod disk_recovery;
 mod drift;
@@ -25,7 +25,7 @@ mod resource_limits;
 mod systemd;
 
 pub(crate) use args::ServeArgs;
-pub(crate) use certificates::certificate_files;
+pub(crate) use certificate_reload::certificate_files;
 pub(crate) use components::{
     cluster_config, load_identity, open_data_dir, open_keyring, open_keyring_read_only,
     open_stores, validate_files,

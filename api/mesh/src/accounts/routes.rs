@@ -10,7 +10,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::rules;
+use super::lifecycle;
 use crate::{
     auth::{TokenAuthenticator, revocation},
     cluster::ClusterClient,
@@ -19,7 +19,7 @@ use crate::{
         account::{AccountRow, VirtualNode, account_entity},
         node::node_entity,
     },
-    nodes::{self, rules::ClaimError},
+    nodes::{self, radio_delivery::ClaimError},
     request::{invalid_field, parse_key},
     word_filter::WordFilter,
 };
@@ -76,7 +76,7 @@ impl AccountService {
         let (token, now) = (self.auth.authenticate(ctx).await?, self.cluster.now_ms() / 1000);
         let delete = |txn: &mut Transaction<'_>| {
             revocation::revoke_all(txn, &token, now)?;
-            rules::delete_account(txn)
+            lifecycle::delete_account(txn)
         };
         self.cluster.transact(&account_entity(&token.account), delete).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
@@ -107,7 +107,8 @@ impl AccountService {
         if !number.is_unicast() {
             return Err(codes::NODE_ID_TAKEN.into());
         }
-        let count_attempt = |txn: &mut Transaction<'_>| rules::record_node_attempt(txn, number.0);
+        let count_attempt =
+            |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
         let (idempotency_key, deadline) =
             (self.cluster.entities.new_idempotency_key(), self.cluster.deadline());
         if !self
@@ -118,14 +119,15 @@ impl AccountService {
         {
             return Err(codes::TOO_MANY_KEY_CHANGES.into());
         }
-        let claim = |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, &account_name);
+        let claim =
+            |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &account_name);
         let entity = node_entity(number.0);
         self.cluster
             .entities
             .transact(&entity, self.cluster.entities.new_idempotency_key(), deadline, claim)
             .await?;
         let node = VirtualNode { number: number.0, key, name: display_name.to_owned() };
-        let set = |txn: &mut Transaction<'_>| rules::set_node(txn, &node);
+        let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
         self.cluster
             .entities
             .transact(
@@ -149,7 +151,7 @@ impl AccountService {
             let detail = format!("must be 1 to {MAX_PACKET_IDS}");
             return Err(invalid_field("count", "out_of_range", detail));
         }
-        let allocate = |txn: &mut Transaction<'_>| rules::allocate_packet_ids(txn, count);
+        let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, count);
         let (idempotency_key, deadline) =
             (ctx.idempotency_key(&account_name, &self.cluster.entities)?, self.cluster.deadline());
         let ids = self

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::rules::{self, CHALLENGE_TTL};
+use super::lifecycle::{self, CHALLENGE_TTL};
 use crate::{
     auth::{TOKEN_TTL_SECS, TokenAuthenticator, revocation},
     cluster::ClusterClient,
@@ -122,7 +122,7 @@ impl SignInService {
         if !is_unexpired || !is_signed || self.build_challenge(&account_name, nonce)? != challenge {
             return Err(codes::SIGNATURE_INVALID.into());
         }
-        let consume = |txn: &mut Transaction<'_>| rules::consume_challenge(txn, nonce);
+        let consume = |txn: &mut Transaction<'_>| lifecycle::consume_challenge(txn, nonce);
         let (idempotency_key, deadline) =
             (self.cluster.entities.new_idempotency_key(), self.cluster.deadline());
         if !self

@@ -2,17 +2,17 @@
 //!
 //! An **order** is an entity that records a plan and its configured price. BTCPay creates an
 //! invoice for it and sends a webhook when the invoice changes. The webhook only triggers a new
-//! fetch of the invoice, and `rules::classify_invoice` decides from that data. A paid order grants
-//! its plan exactly once.
+//! fetch of the invoice, and `order_status::classify_invoice` decides from that data. A paid order
+//! grants its plan exactly once.
 
 mod btcpay;
+mod order_status;
 mod reconcile;
 mod routes;
 pub(crate) mod rows;
-mod rules;
 
 pub use btcpay::BillingConfig;
 pub(crate) use btcpay::BtcPayClient;
+pub(crate) use order_status::OpenOrdersHandler;
 pub(crate) use reconcile::OrderReconciler;
 pub(crate) use routes::BillingService;
-pub(crate) use rules::OpenOrdersHandler;

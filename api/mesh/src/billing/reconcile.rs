@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use heliograph_server::Problem;
 
 use super::{
+    order_status,
     routes::BillingService,
     rows::{OrderStatus, open_orders_entity, order_entity},
-    rules,
 };
 
 /// Number of consecutive failed requests to the billing server after which polling of orders stops
@@ -34,7 +34,8 @@ impl OrderReconciler {
     /// Polls the billing server for all open orders. Returns the number that need an operator's
     /// review.
     pub(crate) async fn run_round(&mut self, billing: &BillingService) -> Result<usize, Problem> {
-        let ids = billing.cluster.read(&open_orders_entity(), rules::list_open_orders).await?;
+        let ids =
+            billing.cluster.read(&open_orders_entity(), order_status::list_open_orders).await?;
         let (mut failed, mut last_error) = (0_u32, None);
         for id in self.start_round(ids) {
             let Some(entity) = order_entity(&id) else { continue };

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::{
     btcpay::{BtcPayClient, Invoice},
+    order_status,
     rows::{OrderRow, OrderStatus, open_orders_entity, order_entity},
-    rules,
 };
 use crate::{
     auth::TokenAuthenticator,
@@ -78,7 +78,7 @@ impl BillingService {
             Ok::<_, TxnError>((
                 txn.get::<AccountRow>("")?.unwrap_or_default(),
                 plans::quota::ALLOWED_NODES.list(txn)?,
-                webhooks::rules::count_disabled(txn)?,
+                webhooks::retry_and_disable::count_disabled(txn)?,
                 txn.now()?,
             ))
         };
@@ -157,7 +157,7 @@ impl BillingService {
             is_listed: true,
             created_at_ms: 0,
         };
-        let create = |txn: &mut Transaction<'_>| rules::create_order(txn, &new_order);
+        let create = |txn: &mut Transaction<'_>| order_status::create_order(txn, &new_order);
         let order = self
             .cluster
             .entities
@@ -195,7 +195,7 @@ impl BillingService {
             }
         };
         let invoice = invoice.into_id_and_checkout_link();
-        let store = |txn: &mut Transaction<'_>| rules::attach_invoice(txn, &invoice);
+        let store = |txn: &mut Transaction<'_>| order_status::attach_invoice(txn, &invoice);
         let stored = self.cluster.transact(entity, store);
         stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
     }
@@ -263,10 +263,11 @@ impl BillingService {
         let stored = self.cluster.read(entity, read).await?;
         let Some(order) = stored else { return Ok(OrderStatus::Closed) };
         let invoices = btcpay.list_invoices(id).await?;
-        let statuses = invoices.iter().map(|invoice| rules::classify_invoice(&order, id, invoice));
+        let statuses =
+            invoices.iter().map(|invoice| order_status::classify_invoice(&order, id, invoice));
         let observed =
-            (rules::combine_statuses(statuses), invoices.iter().any(Invoice::is_overpaid));
-        let update = |txn: &mut Transaction<'_>| rules::update_status(txn, observed);
+            (order_status::combine_statuses(statuses), invoices.iter().any(Invoice::is_overpaid));
+        let update = |txn: &mut Transaction<'_>| order_status::update_status(txn, observed);
         Ok(self.cluster.transact(entity, update).await?)
     }
 
@@ -280,7 +281,7 @@ impl BillingService {
         for id in self
             .cluster
             .entities
-            .read(&open_orders_entity(), deadline, rules::list_open_orders)
+            .read(&open_orders_entity(), deadline, order_status::list_open_orders)
             .await?
         {
             let Some(entity) = order_entity(&id) else { continue };

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    gateways::rules,
+    gateways::jobs_and_neighbors,
     metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
     model::gateway::{PasswordHash, gateway_entity},
     mqtt::{Downlink, GatewayLink, GatewayPublish, TopicFilters},
@@ -147,17 +147,21 @@ impl GatewayLink for ConnectedGateway {
             };
             counter!(PACKETS_TRANSMITTED, "kind" => kind).increment(1);
             if let DownlinkKind::Job(key) = &purpose
-                && let Some(queued_at_ms) = rules::job_queued_at_ms(key)
+                && let Some(queued_at_ms) = jobs_and_neighbors::job_queued_at_ms(key)
             {
                 let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
                 histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
             }
             let entities = &self.cluster.entities;
             let record = |txn: &mut Transaction<'_>| {
-                rules::record_airtime(txn, airtime)?;
+                jobs_and_neighbors::record_airtime(txn, airtime)?;
                 match &purpose {
-                    DownlinkKind::Job(key) => rules::complete_job(txn, key, self.number),
-                    DownlinkKind::Announcement(number) => rules::record_announcement(txn, *number),
+                    DownlinkKind::Job(key) => {
+                        jobs_and_neighbors::complete_job(txn, key, self.number)
+                    }
+                    DownlinkKind::Announcement(number) => {
+                        jobs_and_neighbors::record_announcement(txn, *number)
+                    }
                     DownlinkKind::Ack => Ok(()),
                 }
             };
@@ -207,7 +211,7 @@ impl ConnectedGateway {
         let mut schedule = self
             .cluster
             .entities
-            .read(&gateway_entity(self.number), deadline, rules::read_schedule)
+            .read(&gateway_entity(self.number), deadline, jobs_and_neighbors::read_schedule)
             .await?;
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()

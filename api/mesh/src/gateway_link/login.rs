@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{connection::ConnectedGateway, login_limiter::LoginLimiter, uplink::UplinkHandler};
 use crate::{
     cluster::ClusterClient,
-    gateways::rules,
+    gateways::jobs_and_neighbors,
     metrics::FAILED_LOGINS,
     model::gateway::{PasswordHash, gateway_entity, hash_password},
     mqtt::{Authenticator, GatewayLink, Login, LoginError},
@@ -107,7 +107,7 @@ impl Authenticator for GatewayAuthenticator {
             }
             let watch =
                 self.cluster.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;
-            let recorded = self.cluster.transact(&entity, rules::record_login);
+            let recorded = self.cluster.transact(&entity, jobs_and_neighbors::record_login);
             recorded.await.map_err(|_| LoginError::Unavailable)?;
             let uplink = UplinkHandler::new(
                 number,

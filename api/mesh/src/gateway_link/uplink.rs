@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use crate::{
     accounts,
     cluster::{ClusterClient, ClusterError},
-    gateways::rules,
-    messages::{self, rules::InboundMessage},
+    gateways::jobs_and_neighbors,
+    messages::{self, send_and_receive::InboundMessage},
     model::{
         account::{SERVICE_ACCOUNT, account_entity},
         gateway::{NeighborRow, gateway_entity},
@@ -28,7 +28,7 @@ use crate::{
     },
     nodes::{
         self,
-        rules::{PacketOrigin, RadioIdentity},
+        radio_delivery::{PacketOrigin, RadioIdentity},
     },
     packets::{Uplink, UplinkPayload},
     plans::PlanCatalog,
@@ -129,7 +129,7 @@ impl UplinkHandler {
         };
         // Ignore a new radio if the gateway's list of nearby radios is full. This also limits how
         // many fake radios an attacker can create.
-        let can_list = |txn: &mut Transaction<'_>| rules::can_list_neighbor(txn, from);
+        let can_list = |txn: &mut Transaction<'_>| jobs_and_neighbors::can_list_neighbor(txn, from);
         if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
             return Ok(None);
         }
@@ -142,7 +142,7 @@ impl UplinkHandler {
             Some(radio) if !is_node_update => radio,
             _ => {
                 let record = |txn: &mut Transaction<'_>| {
-                    nodes::rules::record_heard(txn, &payload, (rx, supports_text))
+                    nodes::radio_delivery::record_heard(txn, &payload, (rx, supports_text))
                 };
                 let entity = node_entity(from);
                 let radio = entities
@@ -159,7 +159,9 @@ impl UplinkHandler {
             let last_heard_ms = self.cluster.now_ms();
             let hops = rx.hops;
             let neighbor = NeighborRow { user, last_heard_ms, hops, position: None, supports_text };
-            let record = |txn: &mut Transaction<'_>| rules::record_neighbor(txn, from, &neighbor);
+            let record = |txn: &mut Transaction<'_>| {
+                jobs_and_neighbors::record_neighbor(txn, from, &neighbor)
+            };
             entities
                 .transact(&gateway_id, entities.new_idempotency_key(), deadline, record)
                 .await?;
@@ -167,15 +169,16 @@ impl UplinkHandler {
         let idempotency_key = entities.new_idempotency_key();
         let ack_id = match payload {
             UplinkPayload::Position(position) => {
-                let record =
-                    |txn: &mut Transaction<'_>| rules::record_position(txn, from, position);
+                let record = |txn: &mut Transaction<'_>| {
+                    jobs_and_neighbors::record_position(txn, from, position)
+                };
                 entities.transact(&gateway_id, idempotency_key, deadline, record).await?;
                 None
             }
             UplinkPayload::RoutingStatus(request_id, error) => {
                 let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
                 let report = |txn: &mut Transaction<'_>| {
-                    nodes::rules::on_routing_status(txn, origin, request_id, error)
+                    nodes::radio_delivery::on_routing_status(txn, origin, request_id, error)
                 };
                 entities.transact(&node_entity(from), idempotency_key, deadline, report).await?;
                 match (wants_ack, self.node_owner(to).await?) {
@@ -199,7 +202,7 @@ impl UplinkHandler {
         deadline: Instant,
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
-        let allocate = |txn: &mut Transaction<'_>| accounts::rules::allocate_packet_ids(txn, 1);
+        let allocate = |txn: &mut Transaction<'_>| accounts::lifecycle::allocate_packet_ids(txn, 1);
         let (entity, idempotency_key) = (account_entity(owner), entities.new_idempotency_key());
         Ok(entities.transact(&entity, idempotency_key, deadline, allocate).await?.first().copied())
     }
@@ -228,8 +231,9 @@ impl UplinkHandler {
         inbound: &InboundMessage,
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
-        let store =
-            |txn: &mut Transaction<'_>| messages::rules::receive(txn, &self.plans, to, inbound);
+        let store = |txn: &mut Transaction<'_>| {
+            messages::send_and_receive::receive(txn, &self.plans, to, inbound)
+        };
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =
             entities.transact(&entity, idempotency_key, self.cluster.deadline(), store).await?;
@@ -254,7 +258,7 @@ impl UplinkHandler {
         let reports_status = self.reports_status.load(Ordering::Relaxed);
         let lookup = |txn: &mut Transaction<'_>| {
             if !reports_status {
-                nodes::rules::apply_implicit_ack(txn, self.number)?;
+                nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
             let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
             Ok::<_, TxnError>((is_known, nodes::find_reply_target(txn, self.number)?))
@@ -296,7 +300,7 @@ impl UplinkHandler {
         let error = u32::try_from(status.error).unwrap_or(u32::MAX);
         let origin = PacketOrigin::Gateway(self.number);
         let report = |txn: &mut Transaction<'_>| {
-            nodes::rules::on_routing_status(txn, origin, status.packet_id, error)
+            nodes::radio_delivery::on_routing_status(txn, origin, status.packet_id, error)
         };
         let (node, entities) = (node_entity(status.target_node_id.0), &self.cluster.entities);
         entities

@@ -2,8 +2,8 @@
 //! to transmit and the radios in its range.
 
 pub(crate) mod airtime;
+pub(crate) mod jobs_and_neighbors;
 mod routes;
-pub(crate) mod rules;
 
+pub(crate) use jobs_and_neighbors::{GatewayHandler, GatewayListHandler};
 pub(crate) use routes::GatewayService;
-pub(crate) use rules::{GatewayHandler, GatewayListHandler};

@@ -9,7 +9,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::rules;
+use super::jobs_and_neighbors;
 use crate::{
     cluster::ClusterClient,
     codes,
@@ -49,8 +49,9 @@ impl GatewayService {
         let mut password = [0; PASSWORD_BYTES];
         self.cluster.env.entropy.fill(&mut password);
         let password = hex::encode(password);
-        let set_password =
-            |txn: &mut Transaction<'_>| rules::set_password(txn, Some(hash_password(&password)));
+        let set_password = |txn: &mut Transaction<'_>| {
+            jobs_and_neighbors::set_password(txn, Some(hash_password(&password)))
+        };
         self.cluster.transact(&gateway_entity(number), set_password).await?;
         tracing::info!("gateway password issued");
         let body = json!({
@@ -71,7 +72,7 @@ impl GatewayService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
-        let revoke = |txn: &mut Transaction<'_>| rules::set_password(txn, None);
+        let revoke = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_password(txn, None);
         match self.cluster.transact(&gateway_entity(number), revoke).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),
             false => {
@@ -89,7 +90,7 @@ impl GatewayService {
     ) -> Result<HttpResponse, Problem> {
         let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let PauseRequest { is_paused } = ctx.json("Send {\"is_paused\": true}.").await?;
-        let pause = |txn: &mut Transaction<'_>| rules::set_paused(txn, is_paused);
+        let pause = |txn: &mut Transaction<'_>| jobs_and_neighbors::set_paused(txn, is_paused);
         self.cluster.transact(&gateway_entity(number), pause).await?;
         tracing::info!(is_paused, "gateway pause state changed");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
@@ -104,14 +105,14 @@ impl GatewayService {
         let listed = self
             .cluster
             .entities
-            .read(&gateway_list_entity(), deadline, rules::list_gateways)
+            .read(&gateway_list_entity(), deadline, jobs_and_neighbors::list_gateways)
             .await?;
         let mut gateways = Vec::with_capacity(listed.len());
         for (number, last_login_ms) in listed {
             let status = self
                 .cluster
                 .entities
-                .read(&gateway_entity(number), deadline, rules::read_status)
+                .read(&gateway_entity(number), deadline, jobs_and_neighbors::read_status)
                 .await?;
             gateways.push(json!({
                 "node_id": NodeNum(number),

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{
     conversations, deletion,
     json::{inbound_message_json, message_json},
-    rules,
+    send_and_receive,
 };
 use crate::{
     auth::{TokenAuthenticator, VerifiedToken, revocation},
@@ -207,7 +207,7 @@ async fn wait_for_changes(
     loop {
         let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
             true => Ok(None),
-            false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
+            false => send_and_receive::list_changes(txn, after, PAGE_SIZE).map(Some),
         };
         let messages = cluster.read(&account_entity(&token.account), read).await?;
         let messages = messages.ok_or(codes::SESSION_INVALID)?;

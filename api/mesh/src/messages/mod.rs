@@ -8,7 +8,7 @@ pub(crate) mod deletion;
 mod feed_routes;
 mod json;
 mod routes;
-pub(crate) mod rules;
+pub(crate) mod send_and_receive;
 
 pub(crate) use feed_routes::FeedService;
 pub(crate) use json::message_metadata_json;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{
     deletion::{self, DeleteOutcome},
     json::{message_json, message_metadata_json},
-    rules::{self, SendError, SendRequest},
+    send_and_receive::{self, SendError, SendRequest},
 };
 use crate::{
     auth::{AccountResolver, TokenAuthenticator},
@@ -170,7 +170,7 @@ impl MessageService {
             &self.cluster.entities,
         )?;
         let send = |txn: &mut Transaction<'_>| {
-            rules::send_idempotent(txn, (account_name, &self.plans), requests)
+            send_and_receive::send_idempotent(txn, (account_name, &self.plans), requests)
         };
         Ok(self
             .cluster

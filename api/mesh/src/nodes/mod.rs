@@ -2,11 +2,11 @@
 
 mod gateway_selection;
 mod opt_out;
+pub(crate) mod radio_delivery;
 mod reply_target;
 mod routes;
-pub(crate) mod rules;
 
 pub(crate) use opt_out::apply_command;
+pub(crate) use radio_delivery::NodeHandler;
 pub(crate) use reply_target::find_reply_target;
 pub(crate) use routes::NodeService;
-pub(crate) use rules::NodeHandler;

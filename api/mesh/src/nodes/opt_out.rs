@@ -2,7 +2,7 @@
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use super::rules::{abandon_delivery, is_sender_blocked};
+use super::radio_delivery::{abandon_delivery, is_sender_blocked};
 use crate::model::{
     blocklist::{
         ALL_WEB_USERS, AUTHENTICATED_BLOCKS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES,

@@ -74,11 +74,17 @@ impl NodeService {
     async fn collect_nodes(&self) -> Result<Vec<Value>, Problem> {
         let deadline = self.cluster.deadline();
         let list = gateway_list_entity();
-        let gateway_list =
-            self.cluster.entities.read(&list, deadline, gateways::rules::list_gateways).await?;
+        let gateway_list = self
+            .cluster
+            .entities
+            .read(&list, deadline, gateways::jobs_and_neighbors::list_gateways)
+            .await?;
         let read_neighbors = |(gateway, _)| async move {
             let entity = gateway_entity(gateway);
-            self.cluster.entities.read(&entity, deadline, gateways::rules::list_neighbors).await
+            self.cluster
+                .entities
+                .read(&entity, deadline, gateways::jobs_and_neighbors::list_neighbors)
+                .await
         };
         let mut reads =
             stream::iter(gateway_list).map(read_neighbors).buffer_unordered(MAX_CONCURRENT_READS);

@@ -22,7 +22,7 @@ use crate::{
         message::PacketContent,
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
     },
-    nodes::{self, rules::ClaimError},
+    nodes::{self, radio_delivery::ClaimError},
 };
 
 /// The service node's name on radios. It doubles as a usage hint.
@@ -52,8 +52,9 @@ impl ServiceIdentity {
             let key = SecretKey::new(hasher.update(&[attempt]).finalize().into());
             let public_key = key.public_key();
             let number = NodeNum::from_public_key(&public_key);
-            let claim =
-                |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, SERVICE_ACCOUNT);
+            let claim = |txn: &mut Transaction<'_>| {
+                nodes::radio_delivery::claim_number(txn, SERVICE_ACCOUNT)
+            };
             let idempotency_key = entities.new_idempotency_key();
             match entities.transact(&node_entity(number.0), idempotency_key, deadline, claim).await
             {
@@ -67,8 +68,9 @@ impl ServiceIdentity {
                 key: public_key,
                 name: SERVICE_NODE_NAME.to_owned(),
             };
-            let set =
-                |txn: &mut Transaction<'_>| accounts::rules::set_node(txn, &virtual_node).map(drop);
+            let set = |txn: &mut Transaction<'_>| {
+                accounts::lifecycle::set_node(txn, &virtual_node).map(drop)
+            };
             entities
                 .transact(
                     &account_entity(SERVICE_ACCOUNT),
@@ -123,7 +125,8 @@ impl ServiceNode {
         idempotency_key: IdempotencyKey,
         count: u32,
     ) -> Result<Vec<u32>, ClusterError> {
-        let allocate = |txn: &mut Transaction<'_>| accounts::rules::allocate_packet_ids(txn, count);
+        let allocate =
+            |txn: &mut Transaction<'_>| accounts::lifecycle::allocate_packet_ids(txn, count);
         self.cluster
             .entities
             .transact(

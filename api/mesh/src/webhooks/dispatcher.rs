@@ -15,8 +15,8 @@ use serde_json::json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
+    retry_and_disable::{self, DeliveryOutcome, WebhookAction},
     rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
-    rules::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
     cluster::{ClusterClient, ClusterError},
@@ -85,7 +85,7 @@ impl WebhookDispatcher {
     /// Tries to acquire or renew the lease for delivering webhooks. Returns all enabled webhooks if
     /// this cluster node holds the lease, and an empty list otherwise.
     async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ClusterError> {
-        let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
+        let read = |txn: &mut Transaction<'_>| retry_and_disable::list_all(txn, true);
         let listed = self.cluster.read(&webhook_list_entity(), read).await?;
         if listed.is_empty() {
             return Ok(listed);
@@ -119,7 +119,8 @@ impl WebhookDispatcher {
         let entity = account_entity(account_name);
         let mut watch = self.cluster.entities.watch(&entity)?;
         loop {
-            let next = |txn: &mut Transaction<'_>| rules::next_action(txn, &self.plans, id);
+            let next =
+                |txn: &mut Transaction<'_>| retry_and_disable::next_action(txn, &self.plans, id);
             match self.cluster.read(&entity, next).await? {
                 WebhookAction::Idle => watch.changed().await,
                 WebhookAction::Wait(wait) => {
@@ -129,7 +130,7 @@ impl WebhookDispatcher {
                     let outcome = self.deliver(id, &webhook, &message_id, &row).await;
                     let seq_range = (webhook.cursor, row.change_seq);
                     let record = |txn: &mut Transaction<'_>| {
-                        rules::record_attempt(txn, id, seq_range, outcome)
+                        retry_and_disable::record_attempt(txn, id, seq_range, outcome)
                     };
                     if self.cluster.transact(&entity, record).await? {
                         // This failure has disabled the webhook. Send a push notification, so that

@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{
+    retry_and_disable::{self, MAX_WEBHOOKS_PER_ACCOUNT},
     rows::webhook_list_entity,
-    rules::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
     auth::TokenAuthenticator,
@@ -68,7 +68,7 @@ impl WebhookService {
             let now = txn.now()?;
             match self.plans.for_account(&account, now) {
                 Some(plan) if !plan.api => Ok(Err(())),
-                _ => rules::add(txn, &id, (&url, secret)).map(Ok),
+                _ => retry_and_disable::add(txn, &id, (&url, secret)).map(Ok),
             }
         };
         match self.cluster.transact(&account_entity(&account_name), add).await? {
@@ -89,8 +89,10 @@ impl WebhookService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.auth.authorize(ctx).await?;
-        let webhooks =
-            self.cluster.read(&account_entity(&account_name), rules::list_for_account).await?;
+        let webhooks = self
+            .cluster
+            .read(&account_entity(&account_name), retry_and_disable::list_for_account)
+            .await?;
         let webhooks: Vec<_> = webhooks
             .iter()
             .map(|(id, webhook)| {
@@ -114,13 +116,19 @@ impl WebhookService {
         let deadline = self.cluster.deadline();
         let mut failing = Vec::new();
         let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>([rules::list_all(txn, true)?, rules::list_all(txn, false)?])
+            Ok::<_, TxnError>([
+                retry_and_disable::list_all(txn, true)?,
+                retry_and_disable::list_all(txn, false)?,
+            ])
         };
         let listed = self.cluster.entities.read(&webhook_list_entity(), deadline, read).await?;
         for (id, owner) in listed.into_iter().flatten() {
             let entity = account_entity(&owner);
-            let webhooks =
-                self.cluster.entities.read(&entity, deadline, rules::list_for_account).await?;
+            let webhooks = self
+                .cluster
+                .entities
+                .read(&entity, deadline, retry_and_disable::list_for_account)
+                .await?;
             let webhook = webhooks
                 .into_iter()
                 .find(|(existing, _)| *existing == id)
@@ -148,7 +156,7 @@ impl WebhookService {
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
-        let remove = |txn: &mut Transaction<'_>| rules::remove(txn, &id);
+        let remove = |txn: &mut Transaction<'_>| retry_and_disable::remove(txn, &id);
         self.update_webhook(&account_name, remove).await
     }
 
@@ -161,7 +169,7 @@ impl WebhookService {
         let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
         let ReplayRequest { after } = ctx.json("Send {\"after\": 0}.").await?;
-        self.update_webhook(&account_name, |txn| rules::replay(txn, &id, after)).await
+        self.update_webhook(&account_name, |txn| retry_and_disable::replay(txn, &id, after)).await
     }
 
     async fn update_webhook(

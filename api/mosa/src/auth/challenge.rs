@@ -41,9 +41,9 @@ use tokio::time::Instant;
 
 use crate::{
     auth::public_key::{self, PublicKey},
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields,
 };

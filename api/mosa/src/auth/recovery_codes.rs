@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use crate::{
     auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
 };

@@ -24,9 +24,9 @@ use crate::{
         registration_limit::RegistrationLimiter,
         takeover_requests::TakeoverService,
     },
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field},
 };

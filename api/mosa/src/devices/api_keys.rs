@@ -8,9 +8,9 @@ use http::StatusCode;
 use serde_json::json;
 
 use crate::{
-    authorizer::Authorizer,
     config::MosaConfig,
     devices::push::PushService,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields::{JsonObject, field_error},
 };

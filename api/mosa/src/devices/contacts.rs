@@ -11,8 +11,8 @@ use http::StatusCode;
 use serde_json::json;
 
 use crate::{
-    authorizer::Authorizer,
     config::MosaConfig,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields::{self, JsonObject, POLICY_PATH_SEGMENT, field_error},
 };

@@ -21,9 +21,9 @@ use serde_json::json;
 
 use crate::{
     auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::{
         fields::{self, JsonObject, field_error},

@@ -20,10 +20,10 @@ use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
-    authorizer::Authorizer,
     codes,
     config::{MosaConfig, PushConfig},
     devices::contacts::ContactService,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::fields::{FieldErrors, JsonObject, field_error},
 };

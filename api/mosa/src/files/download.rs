@@ -25,12 +25,12 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
 
 use super::{
-    entity::{find_downloadable, record_download},
+    chunk_store::FileStore,
+    lifecycle::{find_downloadable, record_download},
     rows,
-    store::FileStore,
 };
 use crate::{
-    authorizer::Authorizer, codes, config::MosaConfig, devices::links::LinkService,
+    codes, config::MosaConfig, devices::links::LinkService, request_checks::Authorizer,
     timeout::RequestTimeout,
 };
 

@@ -3,21 +3,21 @@
 //! Each file is an entity that stores its chunks as blobs. The sender and the recipients can
 //! download it until it expires. A file expires sooner once all recipients have downloaded it.
 
+mod chunk_store;
 mod download;
-mod entity;
+mod lifecycle;
 mod rows;
-mod sender;
-mod store;
+mod sent_files;
 mod unaddressed;
 mod unregistered_quota;
 mod upload;
 mod upload_matcher;
 mod usage;
 
+pub(crate) use chunk_store::FileStore;
 pub(crate) use download::DownloadService;
-pub(crate) use entity::{FileHandler, MAX_FILE_BYTES};
-pub(crate) use sender::SentFiles;
-pub(crate) use store::FileStore;
+pub(crate) use lifecycle::{FileHandler, MAX_FILE_BYTES};
+pub(crate) use sent_files::SentFiles;
 pub(crate) use unaddressed::{SenderListHandler, SenderUploadsHandler, sender_list_entity};
 pub(crate) use unregistered_quota::UnregisteredQuota;
 pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES, UploadService};

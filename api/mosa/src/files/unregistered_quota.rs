@@ -16,7 +16,7 @@ use heliograph_cluster_api::{
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::store::FileStore;
+use super::chunk_store::FileStore;
 
 /// Kind of the stored entities that each list the files waiting for one unregistered device id. The
 /// entity key is a keyed hash of the device id, so it does not reveal the id.

@@ -15,16 +15,16 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::{
-    entity::{FileAttributes, FileError, IncomingChunk, UploadProgress, missing_chunks},
+    lifecycle::{FileAttributes, FileError, IncomingChunk, UploadProgress, missing_chunks},
     rows::{self, FileId},
     upload_matcher::chunked_file_id,
 };
 use crate::{
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
     devices::contacts::ContactService,
     files::FileStore,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::{
         base64,
@@ -177,7 +177,8 @@ impl UploadService {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// Authorizes a file upload, and returns the caller and a body of at most [`MAX_UPLOAD_BODY_BYTES`].
+    /// Authorizes a file upload, and returns the caller and a body of at most
+    /// [`MAX_UPLOAD_BODY_BYTES`].
     async fn authorize_upload(
         &self,
         ctx: &mut RequestContext,

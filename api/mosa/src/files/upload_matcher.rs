@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinSet, time::Instant};
 
 use super::{
+    chunk_store::{FileStore, MatchCandidates},
     rows::FileId,
-    store::{FileStore, MatchCandidates},
     unaddressed::{MAX_TRACKED_PER_SENDER, list_senders, sender_key, sender_list_entity},
 };
 

@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    authorizer::Authorizer,
     codes,
     config::MosaConfig,
     files::SentFiles,
     messages::{builder::MessageBuilder, cursor::Cursor},
     public_urls::{PublicUrlCache, PublicUrls},
+    request_checks::Authorizer,
     timeout::RequestTimeout,
     wire::{
         fields::{self, FieldErrors, JsonObject, field_error, missing_field, parse_priority},

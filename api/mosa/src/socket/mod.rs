@@ -5,10 +5,10 @@ mod allocation_tests;
 mod attached;
 mod connection;
 mod frames;
+mod handshake;
 mod msgpack;
-mod protocol;
 mod send_queue;
-mod service;
+mod shared;
 mod sse;
 
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use heliograph_server::{Problem, UpgradeRequest};
 use heliograph_websocket::Protocol;
 
-use self::protocol::DeviceProtocol;
-pub(crate) use self::{service::SocketService, sse::SseService};
+use self::handshake::DeviceProtocol;
+pub(crate) use self::{shared::SocketService, sse::SseService};
 
 /// Accepts a WebSocket connection that uses JSON frames. The client authenticates in its first
 /// frame.

@@ -26,11 +26,11 @@ use super::{
     send_queue::{QueueItem, SendQueue},
 };
 use crate::{
-    authorizer::Authorizer,
     config::{MosaConfig, SocketConfig},
     messages::cursor::Cursor,
     metrics::{self, CONNECTED_DEVICES},
     public_urls::{PublicUrlCache, PublicUrls},
+    request_checks::Authorizer,
     wire::message::write_message,
 };
 

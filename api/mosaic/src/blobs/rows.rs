@@ -20,7 +20,7 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::PublicKey;
 
 use crate::{
-    lease::{Expiry, Lease, blob_cost},
+    anonymous_lease::{Expiry, Lease, blob_cost},
     records::rows::MarkerRow,
 };
 

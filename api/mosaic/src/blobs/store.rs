@@ -12,12 +12,12 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::PublicKey;
 
 use crate::{
-    access::{AccessControl, ReaderContext},
     blobs::rows::{ANONYMOUS_OWNER, BLOB, blob_entity, load_owners, remove_owners},
     blocklist::Blocklist,
     config::MosaicConfig,
     error::MosaicError,
     limits::read::ReadLimiter,
+    read_access::{AccessControl, ReaderContext},
     records::{
         rows::{AUTHOR, RecordPosition, blob_link_prefix},
         store::RecordStore,

@@ -12,16 +12,16 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::{PublicKey, ResultCode};
 
 use crate::{
-    access::AccessControl,
+    anonymous_lease::blob_cost,
     blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
-    client::Client,
     config::{MosaicConfig, UserPolicy},
+    connected_client::Client,
+    disk_admission::DataClass,
     error::MosaicError,
-    lease::blob_cost,
+    read_access::AccessControl,
     records::store::RecordStore,
-    storage::DataClass,
     timeout::ClusterTimeout,
-    write_checks::WriteChecks,
+    write_services::WriteChecks,
 };
 
 /// A blob upload in progress.

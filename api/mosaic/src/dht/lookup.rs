@@ -6,8 +6,8 @@ use bytes::Bytes;
 use heliograph_mosaic_wire::{BootstrapKind, PublicKey, ResultCode, format_server_urls};
 
 use crate::{
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     dht::{client::DhtClient, publish::DhtPublisher},
     error::MosaicError,
     identity::ServerIdentity,

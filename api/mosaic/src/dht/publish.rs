@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 use super::rows::{self, ScheduleResult, publications_entity};
 use crate::{
     blocklist::Blocklist,
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     dht::client::{DhtClient, PutResult},
     error::MosaicError,
     identity::ServerIdentity,
+    publishing_policy::UserService,
     timeout::ClusterTimeout,
-    users::UserService,
 };
 
 /// Interval between checks for due DHT publications while there is no work.

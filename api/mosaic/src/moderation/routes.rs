@@ -20,7 +20,7 @@ use crate::{
         target::ModerationTarget,
     },
     config::MosaicConfig,
-    records::{rows::RecordPosition, rules, store::RecordStore},
+    records::{replace_and_remove, rows::RecordPosition, store::RecordStore},
     timeout::ClusterTimeout,
 };
 
@@ -141,7 +141,7 @@ impl ModerationService {
             }
             ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
             ModerationTarget::Record(id) => {
-                self.records.remove_referenced(id, None, rules::remove).await?;
+                self.records.remove_referenced(id, None, replace_and_remove::remove).await?;
             }
         }
         Ok(())

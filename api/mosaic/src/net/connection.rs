@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    client::Client,
+    connected_client::Client,
     net::stream::{self, Handlers},
 };
 

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     blobs::{store::BlobStore, upload::BlobUploader},
     blocklist::Blocklist,
-    client::Client,
+    connected_client::Client,
     dht::lookup::DhtLookup,
     limits::read::ReadLimiter,
     net::reader::StreamReader,
@@ -29,7 +29,7 @@ use crate::{
         submit::{SubmissionHandler, is_batchable},
         subscribe::{Subscriber, SubscriptionHandler},
     },
-    writer::{HASH_BYTES, READ_BYTES, StreamWriter},
+    response_writer::{HASH_BYTES, READ_BYTES, StreamWriter},
 };
 
 /// Time after which a TCP or WebSocket client is disconnected if it sends nothing and has no

@@ -14,7 +14,7 @@ use heliograph_websocket::{Protocol, Tunnel, WebSocketConfig};
 use http::{HeaderValue, header::SEC_WEBSOCKET_PROTOCOL};
 
 use crate::{
-    client::{AuthChallenge, Client},
+    connected_client::{AuthChallenge, Client},
     identity::ServerIdentity,
     net::stream::{self, Handlers},
 };

@@ -1,8 +1,8 @@
 //! Record storage, with one entity per author and one per tag.
 
 pub(crate) mod key_schedule;
+pub(crate) mod replace_and_remove;
 pub(crate) mod rows;
-pub(crate) mod rules;
 pub(crate) mod scan_plan;
 pub(crate) mod store;
 
@@ -11,7 +11,7 @@ use heliograph_cluster_api::entities::{
 };
 
 use self::rows::{AUTHOR, EphemeralExpiry, TAG};
-use crate::lease::Expiry;
+use crate::anonymous_lease::Expiry;
 
 /// The handler for author entities, which expires ephemeral and anonymous records when their timers
 /// fire.
@@ -36,8 +36,8 @@ impl EntityHandler for AuthorHandler {
         // the longer key of its `Lease` row.
         let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
-            Ok(id) => rules::expire_ephemeral(txn, &EphemeralExpiry(id))?,
-            Err(_) => rules::expire(txn, &expiry)?,
+            Ok(id) => replace_and_remove::expire_ephemeral(txn, &EphemeralExpiry(id))?,
+            Err(_) => replace_and_remove::expire(txn, &expiry)?,
         }
         Ok(())
     }
@@ -63,8 +63,8 @@ impl EntityHandler for TagHandler {
         // A message from a tag entity is this entity's own timer, which expires a short-lived
         // record. All other messages add a record to the tag's list or remove one.
         match message.from.kind {
-            TAG => rules::expire_ephemeral(txn, &message.decode()?)?,
-            _ => rules::apply_tag_update(txn, message.decode()?)?,
+            TAG => replace_and_remove::expire_ephemeral(txn, &message.decode()?)?,
+            _ => replace_and_remove::apply_tag_update(txn, message.decode()?)?,
         }
         Ok(())
     }

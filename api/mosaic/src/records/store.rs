@@ -18,11 +18,11 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     key_schedule::MAX_ATTESTED_SUBKEYS,
+    replace_and_remove::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
     rows::{
         AUTHOR, Audience, AuthorKey, RecordContent, RecordPosition, RecordRow, author_entity,
         ephemeral_key, record_key,
     },
-    rules::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
 };
 use crate::{config::MosaicConfig, error::MosaicError, timeout::ClusterTimeout};
 
@@ -101,7 +101,7 @@ impl RecordStore {
                 let mut results = Vec::new();
                 while results.len() < records.len() {
                     let rest = &records[results.len()..];
-                    let len = rules::batch_len(rest.iter().map(|(record, _)| record));
+                    let len = replace_and_remove::batch_len(rest.iter().map(|(record, _)| record));
                     results.extend(self.store_inline(&entity, &rest[..len]).await?);
                 }
                 results
@@ -132,7 +132,8 @@ impl RecordStore {
         record: &Record,
         audience: Audience,
     ) -> Result<(), MosaicError> {
-        let update = |txn: &mut Transaction<'_>| rules::set_audience(txn, record, audience);
+        let update =
+            |txn: &mut Transaction<'_>| replace_and_remove::set_audience(txn, record, audience);
         Ok(self
             .entities
             .ensure(&author_entity(&record.author()), self.timeout.deadline(), update)
@@ -146,9 +147,10 @@ impl RecordStore {
     ) -> Result<Vec<StoreResult>, MosaicError> {
         let mut were_new = vec![false; records.len()];
         let store = |txn: &mut Transaction<'_>| -> Result<Vec<StoreResult>, TxnError> {
-            rules::prefetch(txn, records.iter().map(|(record, _)| record))?;
-            let outcomes =
-                records.iter().map(|(record, options)| rules::store(txn, record, options, None));
+            replace_and_remove::prefetch(txn, records.iter().map(|(record, _)| record))?;
+            let outcomes = records
+                .iter()
+                .map(|(record, options)| replace_and_remove::store(txn, record, options, None));
             let results = outcomes.collect::<Result<Vec<_>, _>>()?;
             were_new
                 .iter_mut()
@@ -207,8 +209,8 @@ impl RecordStore {
         options: &StoreOptions,
     ) -> Result<StoreResult, MosaicError> {
         let check = |txn: &mut Transaction<'_>| {
-            rules::prefetch(txn, [record])?;
-            rules::check_and_renew(txn, record, options)
+            replace_and_remove::prefetch(txn, [record])?;
+            replace_and_remove::check_and_renew(txn, record, options)
         };
         if let Some(result) = self.entities.ensure(entity, self.timeout.deadline(), check).await? {
             return Ok(result);
@@ -218,8 +220,8 @@ impl RecordStore {
         let chunk = record.bytes().clone();
         self.blob_service.write_chunk(entity, &upload, 0, chunk, self.timeout.deadline()).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
-            rules::prefetch(txn, [record])?;
-            rules::store(txn, record, options, Some(blob))
+            replace_and_remove::prefetch(txn, [record])?;
+            replace_and_remove::store(txn, record, options, Some(blob))
         };
         let result = self.commit_upload(entity, &upload, bytes, store).await?;
         if result != StoreResult::New {
@@ -267,7 +269,7 @@ impl RecordStore {
         if let Some(address) = reference.as_address() {
             let entity = author_entity(&address.author);
             let positions = |txn: &mut Transaction<'_>| {
-                rules::positions_at_address(txn, reference, MAX_VERSIONS)
+                replace_and_remove::positions_at_address(txn, reference, MAX_VERSIONS)
             };
             let positions = self.entities.read(&entity, self.timeout.deadline(), positions).await?;
             return Ok(positions.into_iter().map(|position| (entity.clone(), position)).collect());
@@ -336,8 +338,9 @@ impl RecordStore {
     ) -> Result<(), MosaicError> {
         let (entity, mut from) = (author_entity(user), Some(Vec::new()));
         while let Some(start) = from {
-            let erase_page =
-                |txn: &mut Transaction<'_>| rules::erase_page(txn, user, newest, &start);
+            let erase_page = |txn: &mut Transaction<'_>| {
+                replace_and_remove::erase_page(txn, user, newest, &start)
+            };
             from = self
                 .entities
                 .transact(

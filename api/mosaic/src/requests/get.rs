@@ -6,8 +6,8 @@ use heliograph_mosaic_wire::{QueryId, ReadAccess, Reference, ResultCode};
 use heliograph_server::MemoryReservation;
 
 use crate::{
-    access::AccessControl, client::Client, error::MosaicError, limits::read::ReadLimiter,
-    records::store::RecordStore, writer::StreamWriter,
+    connected_client::Client, error::MosaicError, limits::read::ReadLimiter,
+    read_access::AccessControl, records::store::RecordStore, response_writer::StreamWriter,
 };
 
 /// Maximum number of attempts to fetch a record by its address. An attempt is repeated if a newer

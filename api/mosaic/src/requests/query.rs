@@ -17,22 +17,22 @@ use heliograph_mosaic_wire::{
 use heliograph_server::MemoryReservation;
 
 use crate::{
-    access::{AccessControl, ReaderContext},
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     error::MosaicError,
     limits::read::ReadLimiter,
+    read_access::{AccessControl, ReaderContext},
     records::{
+        replace_and_remove::tag_entities_in_order,
         rows::{
             AUTHOR, Audience, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
             tag_entity, timestamp_from_ms,
         },
-        rules::tag_entities_in_order,
         scan_plan::ScanPlan,
         store::{RecordStore, StoredRecord},
     },
+    response_writer::StreamWriter,
     timeout::ClusterTimeout,
-    writer::StreamWriter,
 };
 
 /// Number of records that a query buffers in advance, in total for all authors, tags and shard

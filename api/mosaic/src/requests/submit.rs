@@ -11,18 +11,18 @@ use heliograph_mosaic_wire::{
 use metrics::counter;
 
 use crate::{
-    client::Client,
+    connected_client::Client,
     dht::publish::DhtPublisher,
     error::error_to_outcome,
     metrics::SUBMISSIONS,
     records::{
+        replace_and_remove::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
         rows::timestamp_from_ms,
-        rules::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
         store::{MAX_INLINE_BYTES, RecordStore, store_options},
     },
     requests::withdraw::WithdrawalHandler,
-    verifier::Verifier,
-    write_checks::WriteChecks,
+    signature_verifier::Verifier,
+    write_services::WriteChecks,
 };
 
 /// Maximum time by which a record's timestamp may be in the future. Without a limit, a future-dated

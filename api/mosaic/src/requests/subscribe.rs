@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     error::MosaicError,
     limits::read::{ReadLimiter, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
     metrics::SUBSCRIPTIONS,
@@ -24,8 +24,8 @@ use crate::{
         query::{MergeCursor, QueryHandler, QueryPlan},
         watch_quota::WatchQuota,
     },
+    response_writer::StreamWriter,
     timeout::ClusterTimeout,
-    writer::StreamWriter,
 };
 
 /// Delay before a subscription retries a failed read.

@@ -13,15 +13,15 @@ use heliograph_mosaic_wire::{Record, Reference, ResultCode};
 
 use crate::{
     blobs::store::BlobStore,
-    client::Client,
     config::MosaicConfig,
+    connected_client::Client,
     dht::publish::DhtPublisher,
     error::MosaicError,
     identity::ServerIdentity,
     limits::read::ReadLimiter,
     records::{
+        replace_and_remove,
         rows::{RecordPosition, author_entity},
-        rules,
         store::RecordStore,
     },
     timeout::ClusterTimeout,
@@ -90,10 +90,13 @@ impl WithdrawalHandler {
         if references.is_empty() {
             let newest = RecordPosition::first_until(request.timestamp());
             let was_published = self.publisher.unpublish_user_servers(user).await?;
-            let has_records =
-                self.entities.read(&entity, self.timeout.deadline(), rules::has_published).await?;
+            let has_records = self
+                .entities
+                .read(&entity, self.timeout.deadline(), replace_and_remove::has_published)
+                .await?;
             if has_records {
-                let write_tombstone = |txn: &mut Transaction<'_>| rules::withdraw_all(txn, newest);
+                let write_tombstone =
+                    |txn: &mut Transaction<'_>| replace_and_remove::withdraw_all(txn, newest);
                 let idempotency_key = self.entities.new_idempotency_key();
                 self.entities
                     .transact(&entity, idempotency_key, self.timeout.deadline(), write_tombstone)
@@ -113,7 +116,7 @@ impl WithdrawalHandler {
                 Some(hash) => self.blobs.withdraw_blob(&hash, &user).await?,
                 None => {
                     self.records
-                        .remove_referenced(&reference, Some(&entity), rules::withdraw)
+                        .remove_referenced(&reference, Some(&entity), replace_and_remove::withdraw)
                         .await?
                 }
             };

@@ -1,9 +1,9 @@
 //! State that belongs to a client connection: its admission, origin, stream and draining.
 
+pub(crate) mod admission;
 pub(crate) mod drain;
 pub(crate) mod forwarded;
 pub(crate) mod readiness_probers;
 pub(crate) mod scheme;
-pub(crate) mod state;
 pub(crate) mod stream;
 pub(crate) mod write_timeout;

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::{
     ClientAddr, FieldError, MemoryBudget, MemoryReservation, Origin, Problem, Subnet, Throttle,
     codes,
-    connection::{forwarded, readiness_probers::ProberId, state::ListenerState},
+    connection::{admission::ListenerState, forwarded, readiness_probers::ProberId},
     http::{bearer, json_numbers::normalize_integers, request_body},
 };
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     ConnectionContext, HttpResponse, Origin, Problem, RequestContext, Scheme, codes,
-    connection::{forwarded, state::ListenerState},
+    connection::{admission::ListenerState, forwarded},
     http::{
         handler::{HttpHandler, Reply},
         request_context::{PathParams, PeerInfo},

@@ -24,7 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     HttpResponse, Problem, Subnet, codes,
-    connection::{state::AdmissionPermit, stream::Stream},
+    connection::{admission::AdmissionPermit, stream::Stream},
     http::{
         handler::{HttpHandler, Reply},
         request_context::PeerInfo,

@@ -17,8 +17,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     ConnectionContext, Io, MemoryReservation, Security, ServerStartError, TlsError,
     connection::{
+        admission::{AdmissionPermit, ListenerState},
         drain::DrainController,
-        state::{AdmissionPermit, ListenerState},
     },
     listener::{tcp::wait_for_connections, tls},
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},

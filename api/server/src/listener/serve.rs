@@ -34,8 +34,8 @@ use crate::{
     ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
     codes,
     connection::{
+        admission::ListenerState,
         drain::DrainController,
-        state::ListenerState,
         stream::{Stream, StreamHandler},
         write_timeout::{WriteTimeoutStream, is_memory_exhausted},
     },

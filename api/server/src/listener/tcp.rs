@@ -12,7 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     Security, ServerStartError, Subnet, TlsError,
-    connection::{drain::DrainController, state::ListenerState, stream::StreamHandler},
+    connection::{admission::ListenerState, drain::DrainController, stream::StreamHandler},
     http::handler::HttpHandler,
     listener::{
         accept::{self, AcceptLoop, OverflowHandler},

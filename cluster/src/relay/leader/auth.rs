@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     granted_leases::GrantedLeases,
-    key_holders::{KeyEvent, KeyHolders},
+    key_invalidation::{KeyEvent, KeyHolders},
     lease_grantor::{LeaseGrantor, wait_for_previous_leases},
     led_shards::{LedShards, propose_to, storage_error},
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    key_holders::{KeyEvent, KeyHolders},
+    key_invalidation::{KeyEvent, KeyHolders},
     lease_grantor::{LeaseGrantor, wait_for_previous_leases},
     led_shards::{LedShards, propose_to, storage_error},
     mailboxes::Mailboxes,

@@ -1,15 +1,15 @@
 //! The leader side of the relay: serves requests for the shards that this node leads.
 //!
-//! `service` assembles the parts and dispatches each request to the handler of its family:
-//! `auth`, `contacts`, `device_admin`, `entities`, `pull`, `sender_queries` or `subscriptions`.
-//! The handlers build on these parts:
+//! `request_dispatch` assembles the parts and dispatches each request to the handler of its family:
+//! `auth`, `contacts`, `device_admin`, `entities`, `rest_reads`, `sender_queries` or
+//! `subscriptions`. The handlers build on these parts:
 //!
 //! - `led_shards` checks leadership and proposes commands.
 //! - `granted_leases` records each node's subscriptions and cached API keys, and `lease_grantor`
 //!   creates and ends those leases.
 //! - `mailboxes` runs the mailbox actors.
-//! - `notifier` and `key_holders` send notices and key revocations to other nodes.
-//! - `sender_quotas` and `recipients` decide which quotas apply to a new message.
+//! - `notifier` and `key_invalidation` send notices and key revocations to other nodes.
+//! - `sender_quotas` and `recipient_check` decide which quotas apply to a new message.
 //! - `push_triggers` finds the devices that need a push notification.
 
 mod auth;
@@ -19,17 +19,17 @@ mod disk_admission;
 pub(crate) mod dispatch_signal;
 mod entities;
 pub(crate) mod granted_leases;
-mod key_holders;
+mod key_invalidation;
 mod lease_grantor;
 pub(crate) mod led_shards;
 mod mailboxes;
 pub(crate) mod notifier;
-mod pull;
 pub(crate) mod push_triggers;
 mod quota_sync;
-mod recipients;
+mod recipient_check;
+pub(crate) mod request_dispatch;
+mod rest_reads;
 mod sender_queries;
 pub(crate) mod sender_quotas;
 mod sender_usage;
-pub(crate) mod service;
 mod subscriptions;

@@ -4,7 +4,7 @@
 //! deadline. It follows leader hints and tries each replica if the leader is unknown. It abandons a
 //! pending attempt as soon as another node is known to be the leader.
 
-mod plan;
+mod retry_order;
 
 use std::sync::Arc;
 
@@ -16,9 +16,9 @@ use tokio::{
     time::Instant,
 };
 
-use self::plan::{RouteFailure, RoutePlan, RouteStep};
+use self::retry_order::{RouteFailure, RoutePlan, RouteStep};
 use super::{
-    leader::service::ShardService,
+    leader::request_dispatch::ShardService,
     wire::{self, LeaderError, RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use super::{
+    ack_tracker::{DeliveryOrder, SessionState},
+    delivery_queue::Pusher,
     index::SessionIndex,
     lease_keeper::LeaseKeeper,
-    pusher::Pusher,
     shard_sessions::{SessionEntry, ShardSessions},
     shard_subscriber::ShardSubscriber,
-    state::{DeliveryOrder, SessionState},
 };
 use crate::{
     LeaderTable, metrics,

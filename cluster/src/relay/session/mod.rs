@@ -4,18 +4,18 @@
 //! and reports acknowledgements. Sessions survive leader changes by resubscribing.
 //!
 //! - `handle` is the frontend's side of a session, and `ordered_sender` keeps its sends in order.
-//! - `manager` creates sessions and passes deliveries to them through `pusher`.
-//! - `index` finds and closes sessions, and `state` is the delivery state of one session.
+//! - `manager` creates sessions and passes deliveries to them through `delivery_queue`.
+//! - `index` finds and closes sessions, and `ack_tracker` is the delivery state of one session.
 //! - `shard_sessions` collects each shard's pending work, and `shard_subscriber` sends it.
 //! - `lease_keeper` renews the leases that cover the subscriptions.
 
+mod ack_tracker;
+mod delivery_queue;
 pub(crate) mod handle;
 pub(crate) mod index;
 pub(crate) mod lease_keeper;
 pub(crate) mod manager;
 mod ordered_sender;
-mod pusher;
 mod sequencer;
 mod shard_sessions;
 mod shard_subscriber;
-mod state;

@@ -17,7 +17,7 @@ use heliograph_cluster_api::{CloseReason, DeliveryWindow, Push, PushSink};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use super::state::SessionState;
+use super::ack_tracker::SessionState;
 use crate::{
     metrics,
     model::{DeviceId, MailboxKey, ShardId},

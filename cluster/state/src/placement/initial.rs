@@ -4,7 +4,7 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
-    planner::run_to_completion,
+    entry_points::run_to_completion,
     view::{ClusterView, GroupView, NodeView, PlacementStatus},
 };
 

@@ -13,16 +13,16 @@
 //!   steps.
 
 mod balance;
+mod entry_points;
 mod initial;
 mod observe;
-mod planner;
 mod planner_state;
-mod repair;
+mod repair_and_zone_spread;
 mod view;
 
+pub use entry_points::{count_remaining_moves, plan};
 pub use initial::initial_placement;
 pub use observe::{NodeLiveness, observe};
-pub use planner::{count_remaining_moves, plan};
 pub use view::{
     ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
 };

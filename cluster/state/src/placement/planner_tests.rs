@@ -5,7 +5,7 @@ use heliograph_transport::NodeId;
 use proptest::prelude::*;
 
 use super::{
-    planner::{count_remaining_moves, plan, run_to_completion},
+    entry_points::{count_remaining_moves, plan, run_to_completion},
     view::{
         ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
     },

@@ -6,8 +6,8 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::{
+    entry_points::plan,
     initial::initial_placement,
-    planner::plan,
     view::{ClusterView, GroupView, NodeView, PlacementStatus, PlannerLimits},
 };
 

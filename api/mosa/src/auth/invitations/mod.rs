@@ -4,9 +4,9 @@
 //! usable token. It admits a limited number of devices until it expires, and an admitted device may
 //! register again. Invitations report their state to a separate list entity, which operators read.
 
-mod entity;
+mod lifecycle;
 mod routes;
 mod rows;
 
-pub(crate) use entity::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
+pub(crate) use lifecycle::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
 pub(crate) use routes::{InvitationService, presented_invitation};

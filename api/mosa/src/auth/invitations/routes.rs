@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    entity,
+    lifecycle,
     rows::{INVITATION_KIND, InvitationRow, list_entity},
 };
 use crate::{
@@ -130,7 +130,7 @@ impl InvitationService {
                 &entity,
                 self.entities.new_idempotency_key(),
                 self.timeout.deadline(),
-                |txn| entity::create(txn, devices, ttl, &note),
+                |txn| lifecycle::create(txn, devices, ttl, &note),
             )
             .await?;
         tracing::info!(devices, "invitation created");
@@ -147,8 +147,10 @@ impl InvitationService {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let entries =
-            self.entities.read(&list_entity(), self.timeout.deadline(), entity::list_all).await?;
+        let entries = self
+            .entities
+            .read(&list_entity(), self.timeout.deadline(), lifecycle::list_all)
+            .await?;
         let entries: Vec<_> =
             entries.iter().map(|(id, invitation)| invitation_json(id, invitation)).collect();
         Ok(json_response(StatusCode::OK, &json!({ "invitations": entries })))
@@ -167,7 +169,7 @@ impl InvitationService {
         let idempotency_key = self.entities.new_idempotency_key();
         let existed = self
             .entities
-            .transact(&entity, idempotency_key, self.timeout.deadline(), entity::revoke)
+            .transact(&entity, idempotency_key, self.timeout.deadline(), lifecycle::revoke)
             .await?;
         match existed {
             true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),
@@ -186,11 +188,11 @@ fn invitation_json(id: &str, invitation: &InvitationRow) -> serde_json::Value {
     })
 }
 
-impl From<entity::InvitationError> for Problem {
-    fn from(error: entity::InvitationError) -> Self {
+impl From<lifecycle::InvitationError> for Problem {
+    fn from(error: lifecycle::InvitationError) -> Self {
         match error {
-            entity::InvitationError::Invalid => codes::INVITATION_INVALID.into(),
-            entity::InvitationError::Txn(error) => error.into(),
+            lifecycle::InvitationError::Invalid => codes::INVITATION_INVALID.into(),
+            lifecycle::InvitationError::Txn(error) => error.into(),
         }
     }
 }

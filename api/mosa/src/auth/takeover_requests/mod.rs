@@ -3,8 +3,8 @@
 //! The phone displays a short release code. An operator approves the request with
 //! `heliograph devices approve-takeover CODE`.
 
-mod entity;
+mod pending_list;
 mod routes;
 
-pub(crate) use entity::{TakeoverListHandler, list_entity};
+pub(crate) use pending_list::{TakeoverListHandler, list_entity};
 pub(crate) use routes::TakeoverService;

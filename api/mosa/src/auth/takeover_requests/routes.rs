@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::entity::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
+use super::pending_list::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
 use crate::{codes, config::MosaConfig, metrics::TAKEOVER_REQUESTS, timeout::RequestTimeout};
 
 #[derive(Deserialize)]
@@ -139,8 +139,10 @@ impl TakeoverService {
 
     /// Updates the gauge of pending takeover requests.
     pub(crate) async fn update_takeover_gauge(&self) {
-        if let Ok(requests) =
-            self.entities.read(&list_entity(), self.timeout.deadline(), entity::list_requests).await
+        if let Ok(requests) = self
+            .entities
+            .read(&list_entity(), self.timeout.deadline(), pending_list::list_requests)
+            .await
         {
             gauge!(TAKEOVER_REQUESTS).set(u32::try_from(requests.len()).unwrap_or(u32::MAX));
         }
@@ -153,7 +155,7 @@ impl TakeoverService {
     ) -> Result<HttpResponse, Problem> {
         let requests = self
             .entities
-            .read(&list_entity(), self.timeout.deadline(), entity::list_requests)
+            .read(&list_entity(), self.timeout.deadline(), pending_list::list_requests)
             .await?;
         let requests = requests.iter().map(|(code, request)| {
             json!({

@@ -36,7 +36,7 @@ use crate::{
     codes,
     metrics::{self, CONNECTED_DEVICES},
     public_urls::PublicUrls,
-    socket::service::SocketService,
+    socket::shared::SocketService,
     wire::{
         fields::JsonObject,
         message::{MessageRequest, parse_acknowledgement, write_message},

@@ -16,7 +16,9 @@ use tokio::time::Instant;
 
 use super::DeviceConnection;
 use crate::{
-    bandwidth::device_rate, codes, socket::attached::SendLock, socket::service::SocketService,
+    bandwidth::device_rate,
+    codes,
+    socket::{attached::SendLock, shared::SocketService},
 };
 
 /// Maximum number of messages from one device on a shared connection that a bandwidth limit may

@@ -14,17 +14,17 @@
 //!   but not yet acknowledged are limited by [`DeliveryLimits::max_unacknowledged`].
 //! - A message can be acknowledged only after it was offered (pushed, or returned over REST).
 
+mod ack_lookup;
 #[cfg(test)]
 mod model_tests;
-mod offers;
 mod passivation;
 mod priority_queue;
 mod subscription;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use ack_lookup::OfferedMessages;
 use heliograph_cluster_api::{AckItem, DeliveryWindow};
-use offers::OfferedMessages;
 pub use passivation::PassivatedDelivery;
 use priority_queue::{PriorityQueue, QueueHead};
 use subscription::Subscription;

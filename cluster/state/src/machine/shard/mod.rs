@@ -9,13 +9,13 @@
 //! snapshot. Until then, readers use [`ShardStateMachine::merged_rows`]. Replicas that apply the
 //! same batches and then flush hold identical rows.
 
+mod ack_and_expiry;
 mod clock_jumps;
-mod dequeue;
 mod enqueue;
 mod linked_copies;
 #[cfg(test)]
 mod model_tests;
-mod retention;
+mod pong_retention;
 
 use std::collections::BTreeSet;
 

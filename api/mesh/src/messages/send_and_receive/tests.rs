@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    accounts::rules::{delete_account, set_node},
+    accounts::lifecycle::{delete_account, set_node},
     gateways,
     messages::deletion,
     model::{
@@ -13,7 +13,7 @@ use crate::{
     },
     nodes::{
         self,
-        rules::{ClaimError, PacketOrigin},
+        radio_delivery::{ClaimError, PacketOrigin},
     },
     packets::UplinkPayload,
     test_world::TestWorld,
@@ -45,7 +45,7 @@ impl Fixture {
         let rx = RxMetadata { gateway, hops: 1, rssi: -90, snr: 8.5 };
         let payload = UplinkPayload::NodeInfo(user);
         let record = |txn: &mut Transaction<'_>| {
-            nodes::rules::record_heard(txn, &payload, (rx, supports_text))
+            nodes::radio_delivery::record_heard(txn, &payload, (rx, supports_text))
         };
         assert!(self.0.transact(&node_entity(RADIO), record).unwrap().is_some());
     }
@@ -76,13 +76,18 @@ impl Fixture {
     }
 
     fn jobs(&mut self, gateway: u32) -> Vec<(bytes::Bytes, TransmitJob)> {
-        self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap().jobs
+        self.0
+            .transact(&gateway_entity(gateway), gateways::jobs_and_neighbors::read_schedule)
+            .unwrap()
+            .jobs
     }
 
     /// Returns `true` if the gateway has broadcast the name and public key of the test user Alice.
     fn is_alice_announced(&mut self, gateway: u32) -> bool {
-        let schedule =
-            self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap();
+        let schedule = self
+            .0
+            .transact(&gateway_entity(gateway), gateways::jobs_and_neighbors::read_schedule)
+            .unwrap();
         schedule.announced.contains(&WEB_USER)
     }
 
@@ -90,8 +95,9 @@ impl Fixture {
     /// id, or `None` if nothing is queued.
     fn transmit(&mut self, gateway: u32) -> Option<u32> {
         let (key, job) = self.jobs(gateway).into_iter().next()?;
-        let complete =
-            |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, gateway);
+        let complete = |txn: &mut Transaction<'_>| {
+            gateways::jobs_and_neighbors::complete_job(txn, &key, gateway)
+        };
         self.0.transact(&gateway_entity(gateway), complete).unwrap();
         Some(job.content.packet_id)
     }
@@ -99,15 +105,17 @@ impl Fixture {
     /// Reports that the radio acknowledged a plaintext message from `gateway`.
     fn ack_text(&mut self, gateway: u32, packet: u32) {
         let origin = PacketOrigin::Gateway(gateway);
-        let report =
-            |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, 0);
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::on_routing_status(txn, origin, packet, 0)
+        };
         self.0.transact(&node_entity(RADIO), report).unwrap();
     }
 
     fn report_status(&mut self, packet: u32, error: u32) {
         let origin = PacketOrigin::WebUser { number: WEB_USER, via_gateway: 4 };
-        let report =
-            |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, error);
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::radio_delivery::on_routing_status(txn, origin, packet, error)
+        };
         self.0.transact(&node_entity(RADIO), report).unwrap();
     }
 }
@@ -468,7 +476,7 @@ fn deleted_account_leaves_only_reserved_node_number() {
         mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 1)).unwrap(),
         []
     );
-    let claim = |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, "bob");
+    let claim = |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, "bob");
     assert_eq!(mesh.0.transact(&node_entity(WEB_USER), claim), Err(ClaimError::Taken));
     mesh.0.advance(Duration::from_secs(91 * 24 * 3600));
     assert!(mesh.0.is_empty(&account_entity("alice")));
@@ -503,7 +511,9 @@ fn gateway_serves_at_most_twenty_active_senders() {
     for number in 0..20 {
         assert_eq!(mesh.jobs(9).len(), 1, "{number}");
         mesh.0
-            .transact(&gateway, |txn| gateways::rules::record_announcement(txn, 100 + number))
+            .transact(&gateway, |txn| {
+                gateways::jobs_and_neighbors::record_announcement(txn, 100 + number)
+            })
             .unwrap();
     }
     assert_eq!(mesh.jobs(9), []);

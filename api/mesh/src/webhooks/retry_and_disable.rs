@@ -85,7 +85,7 @@ pub(super) fn add(
 ) -> Result<bool, TxnError> {
     let has_capacity = list_for_account(txn)?.len() < MAX_WEBHOOKS_PER_ACCOUNT;
     if has_capacity {
-        let cursor = messages::rules::last_change_seq(txn)?;
+        let cursor = messages::send_and_receive::last_change_seq(txn)?;
         let url = url.to_owned();
         let webhook =
             WebhookRow { url, secret, cursor, failures: 0, retry_at_ms: 0, is_disabled: false };
@@ -147,7 +147,7 @@ pub(super) fn next_action(
         return Ok(WebhookAction::Idle);
     };
     let Some((message_id, row)) =
-        messages::rules::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
+        messages::send_and_receive::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
     else {
         return Ok(WebhookAction::Idle);
     };
@@ -247,8 +247,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        accounts::rules::set_node,
-        messages::rules::{SendRequest, send},
+        accounts::lifecycle::set_node,
+        messages::send_and_receive::{SendRequest, send},
         model::{
             account::{VirtualNode, account_entity},
             message::PacketContent,

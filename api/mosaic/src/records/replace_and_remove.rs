@@ -22,7 +22,7 @@ use super::{
         subkey_key, tag_entity, tombstone_key,
     },
 };
-use crate::lease::{Expiry, Lease, record_cost};
+use crate::anonymous_lease::{Expiry, Lease, record_cost};
 
 /// Time for which an ephemeral record, which is only for current subscribers, stays available to
 /// them. This is long enough for the shard to replace a failed leader.
@@ -676,7 +676,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        lease::ledger_entity,
+        anonymous_lease::ledger_entity,
         records::{AuthorHandler, rows::author_entity, scan_plan::ScanPlan},
     };
 

@@ -1,10 +1,10 @@
-//! The checks that records and blobs must pass before they are stored.
+//! Bundles the services that check records and blobs before they are stored.
 
 use std::sync::Arc;
 
 use crate::{
-    blocklist::Blocklist, limits::write::WriteLimiter, storage::StorageAdmission,
-    users::UserService,
+    blocklist::Blocklist, disk_admission::StorageAdmission, limits::write::WriteLimiter,
+    publishing_policy::UserService,
 };
 
 /// The services that decide whether a client may store data.

@@ -579,9 +579,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        accounts::rules::set_node,
+        accounts::lifecycle::set_node,
         gateways,
-        messages::rules::{SendRequest, send},
+        messages::send_and_receive::{SendRequest, send},
         model::{
             account::VirtualNode,
             blocklist::{ALL_WEB_USERS, BlockChange},
@@ -676,12 +676,14 @@ mod tests {
     /// Simulates that gateway 9 accepts its first queued message for transmission.
     fn complete_first_job(world: &mut TestWorld) {
         let (key, _) = world
-            .transact(&gateway_entity(9), gateways::rules::read_schedule)
+            .transact(&gateway_entity(9), gateways::jobs_and_neighbors::read_schedule)
             .unwrap()
             .jobs
             .remove(0);
         world
-            .transact(&gateway_entity(9), |txn| gateways::rules::complete_job(txn, &key, 9))
+            .transact(&gateway_entity(9), |txn| {
+                gateways::jobs_and_neighbors::complete_job(txn, &key, 9)
+            })
             .unwrap();
     }
 

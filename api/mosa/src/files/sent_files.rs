@@ -11,7 +11,7 @@ use heliograph_server::Problem;
 use tokio::time::Instant;
 
 use super::{
-    entity::cancel_for_recipient,
+    lifecycle::cancel_for_recipient,
     rows::{self, FileRow},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,

@@ -2,14 +2,14 @@
 //!
 //! Two mechanisms keep untrusted clients from filling the disk:
 //!
-//! - Anonymous data has a cluster-wide quota and expires (see the `lease` module). It consists of
-//!   blobs uploaded without authentication, and author-only records that their author did not
-//!   submit.
+//! - Anonymous data has a cluster-wide quota and expires (see the `anonymous_lease` module). It
+//!   consists of blobs uploaded without authentication, and author-only records that their author
+//!   did not submit.
 //! - As the disk fills, data is rejected in the order of [`DataClass`]. Anyone can create any
 //!   number of keys, so the last part of Mosaic's disk space is only for users that the operator
 //!   has added.
 //!
-//! Operators list and remove stored data with the routes in the `usage` module.
+//! Operators list and remove stored data with the routes in the `usage_routes` module.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,14 +23,14 @@ use heliograph_mosaic_wire::{DuplicateHandling, Kind, PublicKey, ReadAccess, Rec
 use metrics::gauge;
 
 use crate::{
-    client::Client,
+    anonymous_lease,
     config::{MosaicConfig, StorageLimits},
+    connected_client::Client,
     error::{MosaicError, error_to_outcome},
-    lease,
     limits::write::WriteLimiter,
     metrics::ANONYMOUS_BYTES,
+    publishing_policy::UserService,
     timeout::ClusterTimeout,
-    users::UserService,
 };
 
 /// Additional disk space, in percent, that each [`DataClass`] may use compared with the class
@@ -115,7 +115,7 @@ impl StorageAdmission {
         {
             return Ok(None);
         }
-        self.check_anonymous_quota(lease::record_cost(record)).await?;
+        self.check_anonymous_quota(anonymous_lease::record_cost(record)).await?;
         Ok(self.anonymous_retention())
     }
 
@@ -187,7 +187,11 @@ impl StorageAdmission {
     async fn anonymous_bytes(&self) -> Result<u64, MosaicError> {
         Ok(self
             .entities
-            .read(&lease::ledger_entity(), self.timeout.deadline(), lease::total)
+            .read(
+                &anonymous_lease::ledger_entity(),
+                self.timeout.deadline(),
+                anonymous_lease::total,
+            )
             .await?)
     }
 

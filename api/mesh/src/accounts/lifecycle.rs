@@ -94,7 +94,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
         }
     }
     plans::members::remove_all(txn)?;
-    webhooks::rules::remove_all(txn)?;
+    webhooks::retry_and_disable::remove_all(txn)?;
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
     // Keep the sequence number of the last message change and the quota usage. If the user signs in

@@ -7,7 +7,7 @@ use heliograph_server::{ClientAddr, ConnectionContext, MemoryBudget};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::ReaderContext;
+use crate::read_access::ReaderContext;
 
 /// Maximum number of subscriptions per connection.
 const MAX_SUBSCRIPTIONS: usize = 64;

@@ -24,16 +24,16 @@ use crate::{
     },
     config::MosaicConfig,
     error::MosaicError,
+    publishing_policy::UserService,
     records::{
+        replace_and_remove,
         rows::{
             AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
             author_entity, record_key,
         },
-        rules,
         store::RecordStore,
     },
     timeout::ClusterTimeout,
-    users::UserService,
 };
 
 /// Number of records or blobs that one usage or prune request scans. Deleting this many records of
@@ -203,7 +203,8 @@ impl UsageService {
                 let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
                     return Ok(None);
                 };
-                let remove = |txn: &mut Transaction<'_>| rules::prune(txn, &stored.record);
+                let remove =
+                    |txn: &mut Transaction<'_>| replace_and_remove::prune(txn, &stored.record);
                 self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?;
             }
         }

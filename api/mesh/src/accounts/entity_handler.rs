@@ -34,12 +34,12 @@ fn handle_message(
     message: AccountMessage,
 ) -> Result<(), TxnError> {
     match message {
-        AccountMessage::Queued(id, key) => messages::rules::on_queued(txn, &id, key),
+        AccountMessage::Queued(id, key) => messages::send_and_receive::on_queued(txn, &id, key),
         AccountMessage::StateChanged(id, state, reason, gateway) => {
-            messages::rules::on_state_changed(txn, &id, state, reason, gateway)
+            messages::send_and_receive::on_state_changed(txn, &id, state, reason, gateway)
         }
         AccountMessage::DelayChanged(id, is_delayed) => {
-            messages::rules::on_delay_changed(txn, &id, is_delayed)
+            messages::send_and_receive::on_delay_changed(txn, &id, is_delayed)
         }
         AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
         AccountMessage::ExpireChallenge(nonce) => {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    entity::{
+    lifecycle::{
         FileError, IncomingChunk, PendingNotifications, UnaddressedFile, UploadProgress, add_chunk,
         add_recipients, find_new_recipients, list_blobs, mark_notified, pending_notifications,
         remove_rejecting_recipient,
@@ -481,7 +481,7 @@ fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(
 mod tests {
     use crate::files::{
         FileHandler, FileUsageHandler, SenderListHandler, SenderUploadsHandler, UploadMatcher,
-        entity::FileAttributes, upload_matcher::chunked_file_id,
+        lifecycle::FileAttributes, upload_matcher::chunked_file_id,
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     codes,
     public_urls::PublicUrls,
-    socket::service::SocketService,
+    socket::shared::SocketService,
     wire::{fields::JsonObject, message::parse_received},
 };
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use heliograph_cluster_api::{Cluster, Env, Relay};
 
 use crate::{
-    authorizer::Authorizer,
     bandwidth::DeviceBandwidth,
     config::{MosaConfig, SocketConfig},
     messages::builder::MessageBuilder,
     public_urls::PublicUrlCache,
+    request_checks::Authorizer,
     timeout::RequestTimeout,
 };
 
