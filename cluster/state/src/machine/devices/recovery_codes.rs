@@ -9,7 +9,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use crate::machine::{
     Outcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
     apply_context::ApplyContext,
-    devices,
+    devices::{api_keys, registration},
     rows::{self, DeviceRow, OwnershipProof, layout},
 };
 
@@ -31,7 +31,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
         RecoveryCommand::Redeem { register, .. } if device.public_key == register.public_key => {
             // The device already has the new public key. The request is therefore a retry, or it
             // did not need a recovery code. Handle it as a normal registration.
-            Ok(match devices::register(ctx, register, config, now_ms)? {
+            Ok(match registration::register(ctx, register, config, now_ms)? {
                 Outcome::DeviceTaken => Outcome::RecoveryInvalid,
                 outcome => outcome,
             })
@@ -79,14 +79,14 @@ fn take_over<R: RowsWrite + ?Sized>(
     if !recovery.redeem(code, now_ms) {
         return Ok(Outcome::RecoveryInvalid);
     }
-    devices::delete_keys(ctx, &register.mailbox, &key_ids);
+    api_keys::delete_keys(ctx, &register.mailbox, &key_ids);
     // Disable push notifications, because they would still go to the old phone.
     let mailbox = ctx.mailboxes.get_mut(ctx.rows, &register.mailbox)?;
     if let Some(senders) = &mut mailbox.row.senders {
         senders.push_enabled = false;
     }
-    let mut device = DeviceRow { recovery, ..devices::new_device_row(register, now_ms) };
-    devices::issue_key(ctx, register, &mut device);
+    let mut device = DeviceRow { recovery, ..registration::new_device_row(register, now_ms) };
+    api_keys::issue_key(ctx, register, &mut device);
     Ok(Outcome::Recovered { key_ids })
 }
 

@@ -27,7 +27,7 @@ use super::{
     RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     apply_context::ApplyContext,
     blobs::BlobTracker,
-    devices::links,
+    devices::{api_keys, links, registration},
     entities::{self, EntityCommand},
     mailbox::{cache::MailboxCache, contacts, dedup::DedupTable},
     quota::{
@@ -323,12 +323,12 @@ impl ShardStateMachine {
     ) -> Result<Outcome, storage::Error> {
         match command {
             Command::Register(register) => {
-                super::devices::register(ctx, register, &self.config, self.time_ms)
+                registration::register(ctx, register, &self.config, self.time_ms)
             }
-            Command::RevokeKey { mailbox, key_id } => super::devices::revoke(ctx, mailbox, *key_id),
-            Command::UseKey { mailbox, key_id } => super::devices::use_key(ctx, mailbox, *key_id),
+            Command::RevokeKey { mailbox, key_id } => api_keys::revoke(ctx, mailbox, *key_id),
+            Command::UseKey { mailbox, key_id } => api_keys::use_key(ctx, mailbox, *key_id),
             Command::ReleaseDevice(release) => {
-                super::devices::release(ctx, &self.release_in_shard_time(release), self.time_ms)
+                registration::release(ctx, &self.release_in_shard_time(release), self.time_ms)
             }
             Command::Enqueue(enqueue) => {
                 self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
@@ -358,8 +358,8 @@ impl ShardStateMachine {
             Command::UpdateContacts(update) => {
                 contacts::change(ctx.rows, &mut ctx.mailboxes, update)
             }
-            Command::RotateKey(rotate) => super::devices::rotate(ctx, rotate, &self.config),
-            Command::Ban(ban) => super::devices::ban(ctx, ban, self.time_ms),
+            Command::RotateKey(rotate) => api_keys::rotate(ctx, rotate, &self.config),
+            Command::Ban(ban) => registration::ban(ctx, ban, self.time_ms),
             Command::Recovery(command) => {
                 super::devices::recovery_codes::apply(ctx, command, &self.config, self.time_ms)
             }

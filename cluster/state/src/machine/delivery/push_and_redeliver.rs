@@ -1,0 +1,757 @@
+//! Decides which messages of a mailbox are pushed to which connection, and when they are pushed
+//! again.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use heliograph_cluster_api::{AckItem, DeliveryWindow};
+
+use super::{
+    DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, SubscriptionId,
+    SubscriptionResume,
+    ack_lookup::OfferedMessages,
+    priority_queue::{PriorityQueue, QueueHead},
+    subscription::Subscription,
+};
+use crate::{
+    machine::{MailboxCounts, MessageSummary, QueuePage, RemovalReason},
+    model::{Message, Priority},
+};
+
+impl DeliveryState {
+    /// Creates the delivery state of a mailbox. `counts` must have been read during the current
+    /// leader's term.
+    ///
+    /// A message is *offered* when it is pushed to the device or returned over REST. Messages
+    /// accepted before `offers_complete_since_ms` (a time on the shard's clock) may already have
+    /// been offered, for example by a previous leader. All later messages must be offered only
+    /// through the returned state.
+    pub fn new(
+        limits: DeliveryLimits,
+        counts: &MailboxCounts,
+        offers_complete_since_ms: u64,
+    ) -> Self {
+        Self {
+            limits,
+            offers_complete_since_ms,
+            queues: std::array::from_fn(|level| PriorityQueue::new(counts.queues[level].next_seq)),
+            subscriptions: BTreeMap::new(),
+            active: None,
+            offers: OfferedMessages::new(limits.max_offers),
+            last_read_id: 0,
+        }
+    }
+
+    /// Handles an event at shard time `now_ms` and returns the actions to perform.
+    pub fn handle(&mut self, input: DeliveryInput, now_ms: u64) -> Vec<DeliveryOutput> {
+        let mut outputs = Vec::new();
+        match input {
+            DeliveryInput::Enqueued(message) => {
+                let limits = self.limits;
+                self.queue_mut(message.priority).on_enqueued(message, &limits);
+            }
+            DeliveryInput::Removed { items, reason } => self.on_removed(&items, reason),
+            DeliveryInput::ReadCompleted { read_id, priority, page } => {
+                self.on_read_completed(read_id, priority, page)
+            }
+            DeliveryInput::Subscribe { id, connected_ms, window, resume } => {
+                self.subscribe(id, connected_ms, window, resume, &mut outputs);
+            }
+            DeliveryInput::Unsubscribe(id) => {
+                self.subscriptions.remove(&id);
+                self.select_active();
+            }
+            DeliveryInput::Written { id, items } => {
+                if let Some(subscription) = self.subscriptions.get_mut(&id) {
+                    subscription.on_written(&items);
+                }
+            }
+            DeliveryInput::Acked { id, items } => {
+                if let Some(subscription) = self.subscriptions.get_mut(&id) {
+                    let items = subscription.on_acked(&items);
+                    if !items.is_empty() {
+                        outputs.push(DeliveryOutput::Acknowledge { id, items });
+                    }
+                }
+            }
+            DeliveryInput::Tick => {}
+        }
+        self.dispatch(now_ms, &mut outputs);
+        outputs
+    }
+
+    /// Records that these messages were returned to the client over REST. A client may acknowledge
+    /// only messages that it was given.
+    pub fn record_offers(&mut self, messages: &[Arc<Message>]) {
+        for message in messages {
+            self.offers.insert(message);
+            self.offers.mark_read(message.position());
+        }
+    }
+
+    /// Finds the priority and sequence number of each message that a REST client acknowledges.
+    ///
+    /// The first list holds the messages that are known to have been given to the client. The
+    /// second list holds the remaining items. Look up each remaining item with
+    /// `queries::find_by_id` or `queries::find_by_position`, and pass the result to
+    /// [`DeliveryState::resolve_untracked_ack`].
+    pub fn resolve_acks(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
+        let mut positions = Vec::with_capacity(items.len());
+        let mut unknown = Vec::new();
+        for item in items {
+            let position = match item {
+                AckItem::Id(id) => self.offers.by_id(id),
+                AckItem::Seq(priority, seq) => {
+                    let position = (*priority, *seq);
+                    let offered = self.offers.contains(position)
+                        || self
+                            .subscriptions
+                            .values()
+                            .any(|subscription| subscription.contains(position));
+                    offered.then_some(position)
+                }
+            };
+            match position {
+                Some(position) => positions.push(position),
+                None => unknown.push(item.clone()),
+            }
+        }
+        (positions, unknown)
+    }
+
+    /// Decides whether a client may acknowledge a message that this leader has no record of giving
+    /// to it. If so, returns the message's priority and sequence number.
+    ///
+    /// The acknowledgement is allowed if an earlier leader may have given the message to the
+    /// client. It is also allowed for a retained message, which the client has already confirmed
+    /// with a WebSocket Pong.
+    pub fn resolve_untracked_ack(&self, summary: &MessageSummary) -> Option<(Priority, u64)> {
+        let is_older = summary.accepted_ms < self.offers_complete_since_ms;
+        (is_older || summary.is_retained).then_some((summary.priority, summary.seq))
+    }
+
+    /// Returns `true` if the subscription has received the message but not yet acknowledged it.
+    pub fn is_unacknowledged(&self, id: SubscriptionId, position: (Priority, u64)) -> bool {
+        self.subscriptions.get(&id).is_some_and(|subscription| subscription.contains(position))
+    }
+
+    /// Returns `true` if the pending message was written to a connection or read over REST.
+    pub fn is_delivered(&self, position: (Priority, u64)) -> bool {
+        self.offers.is_read(position)
+            || self.subscriptions.values().any(|subscription| subscription.has_written(position))
+    }
+
+    /// Returns `true` if any messages are still buffered or waiting to be read from storage.
+    pub fn has_backlog(&self) -> bool {
+        !self.queues.iter().all(PriorityQueue::is_idle)
+    }
+
+    /// Returns `true` if no connection is subscribed to the mailbox and no message is recorded as
+    /// waiting for an acknowledgement.
+    pub fn is_idle(&self) -> bool {
+        self.subscriptions.is_empty() && self.offers.is_empty()
+    }
+
+    /// Returns the subscription that currently receives messages.
+    pub fn active(&self) -> Option<SubscriptionId> {
+        self.active
+    }
+
+    /// Returns the subscription's number of unacknowledged messages, and how many of those are not
+    /// yet written to the socket.
+    pub fn outstanding(&self, id: SubscriptionId) -> Option<(usize, usize)> {
+        self.subscriptions.get(&id).map(Subscription::outstanding)
+    }
+
+    fn queue_mut(&mut self, priority: Priority) -> &mut PriorityQueue {
+        &mut self.queues[usize::from(priority.level())]
+    }
+
+    fn on_removed(&mut self, items: &[(Priority, u64)], reason: RemovalReason) {
+        for &position in items {
+            self.offers.remove(position);
+            for subscription in self.subscriptions.values_mut() {
+                subscription.on_removed(position);
+            }
+            self.queue_mut(position.0).on_removed(position.1, reason);
+        }
+    }
+
+    fn on_read_completed(&mut self, read_id: u64, priority: Priority, page: QueuePage) {
+        let Some(active) = self.active.and_then(|id| self.subscriptions.get_mut(&id)) else {
+            return;
+        };
+        let queue = &mut self.queues[usize::from(priority.level())];
+        if queue.is_current_read(read_id) {
+            active.retain_pending(priority, &page);
+            queue.on_read_completed(page);
+        }
+    }
+
+    fn subscribe(
+        &mut self,
+        id: SubscriptionId,
+        connected_ms: u64,
+        window: DeliveryWindow,
+        resume: SubscriptionResume,
+        outputs: &mut Vec<DeliveryOutput>,
+    ) {
+        if !resume.unconfirmed.is_empty() {
+            outputs.push(DeliveryOutput::Acknowledge { id, items: resume.unconfirmed.clone() });
+        }
+        self.subscriptions.insert(id, Subscription::new(connected_ms, window, resume));
+        if self.subscriptions.len() > self.limits.max_subscriptions {
+            let oldest = self
+                .subscriptions
+                .iter()
+                .map(|(id, subscription)| (subscription.connected_ms, *id))
+                .min();
+            if let Some((_, oldest)) = oldest {
+                self.subscriptions.remove(&oldest);
+                outputs.push(DeliveryOutput::Evicted(oldest));
+            }
+        }
+        // Set the active subscription to `None` first. This makes `select_active` restart the
+        // read-ahead buffers even if it selects the same subscription again.
+        self.active = None;
+        self.select_active();
+    }
+
+    pub(super) fn newest(&self) -> Option<SubscriptionId> {
+        let newest = self
+            .subscriptions
+            .iter()
+            .map(|(id, subscription)| (subscription.connected_ms, *id))
+            .max();
+        newest.map(|(_, id)| id)
+    }
+
+    fn select_active(&mut self) {
+        let newest = self.newest();
+        if newest == self.active {
+            return;
+        }
+        self.active = newest;
+        let next_seq = newest
+            .and_then(|id| self.subscriptions.get(&id))
+            .map(|subscription| subscription.next_seq);
+        for (level, queue) in self.queues.iter_mut().enumerate() {
+            queue.restart(next_seq.map(|next_seq| next_seq[level]));
+        }
+    }
+
+    /// Pushes as many messages as flow control allows to the connection that currently receives
+    /// messages. Requests a storage read when a read-ahead buffer is empty.
+    fn dispatch(&mut self, now_ms: u64, outputs: &mut Vec<DeliveryOutput>) {
+        let Some(id) = self.active else { return };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        let mut batch = Vec::new();
+        'queues: for priority in Priority::ALL {
+            let level = usize::from(priority.level());
+            let queue = &mut self.queues[level];
+            loop {
+                if let Some(position) =
+                    queue.front().filter(|position| subscription.contains(*position))
+                {
+                    queue.pop();
+                    subscription.next_seq[level] = position.1 + 1;
+                    continue;
+                }
+                if subscription.is_full(self.limits.max_unacknowledged) {
+                    break 'queues;
+                }
+                match queue.peek(now_ms) {
+                    QueueHead::Empty => break,
+                    // A storage read for this priority is in progress and may return messages. Do
+                    // not push messages of lower priorities before it completes.
+                    QueueHead::ReadPending => break 'queues,
+                    QueueHead::NeedsRead => {
+                        self.last_read_id += 1;
+                        let from = queue.start_read(self.last_read_id);
+                        outputs.extend(take_push(id, &mut batch));
+                        outputs.push(DeliveryOutput::Read {
+                            read_id: self.last_read_id,
+                            priority,
+                            from,
+                            limit: self.limits.max_read_messages,
+                            max_bytes: self.limits.max_read_bytes,
+                        });
+                        break 'queues;
+                    }
+                    QueueHead::Skip(gap) => {
+                        queue.pop();
+                        subscription.next_seq[level] = gap.to + 1;
+                        outputs.extend(take_push(id, &mut batch));
+                        let (from, to, reason) = (gap.from, gap.to, gap.reason);
+                        outputs.push(DeliveryOutput::Skipped { id, priority, from, to, reason });
+                    }
+                    QueueHead::Message(message) => {
+                        let position = message.position();
+                        let bytes = message.content_bytes();
+                        if !subscription.fits_window(bytes) {
+                            break 'queues;
+                        }
+                        subscription.on_pushed(position, bytes);
+                        self.offers.insert(message);
+                        batch.push(Arc::clone(message));
+                        queue.pop();
+                        subscription.next_seq[level] = position.1 + 1;
+                    }
+                }
+            }
+        }
+        outputs.extend(take_push(id, &mut batch));
+    }
+}
+
+fn take_push(id: SubscriptionId, batch: &mut Vec<Arc<Message>>) -> Option<DeliveryOutput> {
+    let messages = std::mem::take(batch);
+    (!messages.is_empty()).then_some(DeliveryOutput::Push { id, messages })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        machine::{Gap, QueueCounts},
+        model::{DeviceId, MessageId},
+    };
+
+    const NORMAL: Priority = Priority::Normal;
+    const LARGE_WINDOW: DeliveryWindow = DeliveryWindow { messages: 100, bytes: 1_000_000 };
+    const NEVER: u64 = u64::MAX;
+
+    fn id(number: u64) -> SubscriptionId {
+        SubscriptionId { node: 1, number }
+    }
+
+    fn item(priority: Priority, seq: u64) -> Arc<Message> {
+        Arc::new(Message {
+            seq,
+            priority,
+            sender: DeviceId::new("sender").unwrap(),
+            message_id: MessageId::new(&format!("{}-{seq}", priority.name())).unwrap(),
+            accepted_ms: 10,
+            expires_ms: NEVER,
+            content: Bytes::from_static(&[0; 100]),
+            blob: None,
+        })
+    }
+
+    fn counts_with_next_seq(next_seq: u64) -> MailboxCounts {
+        let mut counts = MailboxCounts::default();
+        counts.queues[1] = QueueCounts { next_seq, count: next_seq as u32 - 1, gaps: 0 };
+        counts
+    }
+
+    fn subscribe(number: u64, window: DeliveryWindow) -> DeliveryInput {
+        let resume = SubscriptionResume::default();
+        DeliveryInput::Subscribe { id: id(number), connected_ms: number, window, resume }
+    }
+
+    fn removed(items: &[(Priority, u64)], reason: RemovalReason) -> DeliveryInput {
+        DeliveryInput::Removed { items: items.to_vec(), reason }
+    }
+
+    fn push(number: u64, seqs: &[(Priority, u64)]) -> DeliveryOutput {
+        let messages = seqs.iter().map(|&(priority, seq)| item(priority, seq)).collect();
+        DeliveryOutput::Push { id: id(number), messages }
+    }
+
+    /// Asserts that the only output is a normal-priority read starting at `from`, and returns its
+    /// id.
+    fn expect_read(outputs: &[DeliveryOutput], from: u64) -> u64 {
+        match outputs {
+            [
+                DeliveryOutput::Read {
+                    read_id, priority: Priority::Normal, from: read_from, ..
+                },
+            ] => {
+                assert_eq!(*read_from, from);
+                *read_id
+            }
+            other => panic!("expected exactly one read, got {other:?}"),
+        }
+    }
+
+    fn read_completed(
+        read_id: u64,
+        from: u64,
+        end: u64,
+        items: Vec<Arc<Message>>,
+        gaps: Vec<Gap>,
+    ) -> DeliveryInput {
+        DeliveryInput::ReadCompleted {
+            read_id,
+            priority: NORMAL,
+            page: QueuePage { from, end, items, gaps },
+        }
+    }
+
+    fn empty_state() -> DeliveryState {
+        DeliveryState::new(DeliveryLimits::default(), &MailboxCounts::default(), 0)
+    }
+
+    #[test]
+    fn new_messages_are_pushed_without_read() {
+        let mut delivery = empty_state();
+        assert_eq!(delivery.handle(subscribe(1, LARGE_WINDOW), 0), []);
+        let outputs = delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 1)])]);
+        assert_eq!(delivery.outstanding(id(1)), Some((1, 1)));
+        delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
+        assert_eq!(delivery.outstanding(id(1)), Some((1, 0)));
+        let outputs =
+            delivery.handle(DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, 1)] }, 0);
+        assert_eq!(outputs, [DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 1)] }]);
+        delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        assert_eq!(delivery.outstanding(id(1)), Some((0, 0)));
+    }
+
+    #[test]
+    fn backlog_is_pushed_before_new_messages() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(3), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        // Message 3 arrives while older messages are being read from storage. It must not be pushed
+        // until that read completes.
+        assert_eq!(delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 3)), 0), []);
+        let outputs = delivery.handle(
+            read_completed(
+                read_id,
+                1,
+                4,
+                vec![item(NORMAL, 1), item(NORMAL, 2), item(NORMAL, 3)],
+                vec![],
+            ),
+            0,
+        );
+        assert_eq!(outputs, [push(1, &[(NORMAL, 1), (NORMAL, 2), (NORMAL, 3)])]);
+    }
+
+    #[test]
+    fn higher_priority_is_pushed_first() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, DeliveryWindow { messages: 1, bytes: 1_000 }), 0);
+        for (priority, seq) in [(NORMAL, 1), (Priority::Low, 1), (NORMAL, 2), (Priority::Urgent, 1)]
+        {
+            delivery.handle(DeliveryInput::Enqueued(item(priority, seq)), 0);
+        }
+        let mut order = Vec::new();
+        let mut last = (NORMAL, 1);
+        for _ in 0..3 {
+            let outputs =
+                delivery.handle(DeliveryInput::Written { id: id(1), items: vec![last] }, 0);
+            let [DeliveryOutput::Push { messages, .. }] = outputs.as_slice() else {
+                panic!("{outputs:?}")
+            };
+            last = (messages[0].priority, messages[0].seq);
+            order.push(last);
+        }
+        assert_eq!(order, [(Priority::Urgent, 1), (NORMAL, 2), (Priority::Low, 1)]);
+    }
+
+    #[test]
+    fn window_limits_bytes_in_flight() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, DeliveryWindow { messages: 9, bytes: 250 }), 0);
+        for seq in 1..=3 {
+            delivery.handle(DeliveryInput::Enqueued(item(NORMAL, seq)), 0);
+        }
+        assert_eq!(delivery.outstanding(id(1)), Some((2, 2)));
+        let outputs =
+            delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
+        // Report message 1 as written to the socket a second time, and also an unknown message.
+        // Neither report may free space in the flow control window.
+        let items = vec![(NORMAL, 1), (NORMAL, 9)];
+        delivery.handle(DeliveryInput::Written { id: id(1), items }, 0);
+        assert_eq!(delivery.outstanding(id(1)), Some((3, 2)));
+    }
+
+    #[test]
+    fn message_larger_than_window_is_pushed_alone() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, DeliveryWindow { messages: 9, bytes: 10 }), 0);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0);
+        assert_eq!(delivery.outstanding(id(1)), Some((1, 1)));
+    }
+
+    #[test]
+    fn push_stops_at_unacknowledged_limit() {
+        let limits = DeliveryLimits { max_unacknowledged: 2, ..DeliveryLimits::default() };
+        let mut delivery = DeliveryState::new(limits, &MailboxCounts::default(), 0);
+        delivery.handle(subscribe(1, LARGE_WINDOW), 0);
+        for seq in 1..=3 {
+            delivery.handle(DeliveryInput::Enqueued(item(NORMAL, seq)), 0);
+            delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, seq)] }, 0);
+        }
+        assert_eq!(delivery.outstanding(id(1)), Some((2, 0)));
+        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
+    }
+
+    #[test]
+    fn newest_subscription_is_active_until_it_unsubscribes() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, LARGE_WINDOW), 0);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(2, LARGE_WINDOW), 0), 1);
+        assert_eq!(delivery.active(), Some(id(2)));
+        let outputs =
+            delivery.handle(read_completed(read_id, 1, 2, vec![item(NORMAL, 1)], vec![]), 0);
+        assert_eq!(outputs, [push(2, &[(NORMAL, 1)])]);
+        assert_eq!(
+            delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0),
+            [push(2, &[(NORMAL, 2)])]
+        );
+        // Only the newest connection receives messages. An older connection must not take over,
+        // even if it subscribes later.
+        let resume = SubscriptionResume::default();
+        let older =
+            DeliveryInput::Subscribe { id: id(9), connected_ms: 0, window: LARGE_WINDOW, resume };
+        delivery.handle(older, 0);
+        assert_eq!(delivery.active(), Some(id(2)));
+        // When connection 2 unsubscribes, connection 1 receives messages again. It continues with
+        // message 2, because it already has message 1.
+        let read_id = expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
+        let outputs =
+            delivery.handle(read_completed(read_id, 2, 3, vec![item(NORMAL, 2)], vec![]), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 2)])]);
+    }
+
+    #[test]
+    fn stale_read_response_is_ignored() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(2), 0);
+        let old = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        let new = expect_read(&delivery.handle(subscribe(2, LARGE_WINDOW), 0), 1);
+        assert_eq!(
+            delivery.handle(read_completed(old, 1, 2, vec![item(NORMAL, 1)], vec![]), 0),
+            []
+        );
+        let outputs = delivery.handle(read_completed(new, 1, 2, vec![item(NORMAL, 1)], vec![]), 0);
+        assert_eq!(outputs, [push(2, &[(NORMAL, 1)])]);
+    }
+
+    #[test]
+    fn message_removed_during_read_is_not_pushed() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(4), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        delivery.handle(removed(&[(NORMAL, 2)], RemovalReason::Expired), 0);
+        let items = vec![item(NORMAL, 1), item(NORMAL, 2), item(NORMAL, 3)];
+        let outputs = delivery.handle(read_completed(read_id, 1, 4, items, vec![]), 0);
+        let reason = RemovalReason::Expired;
+        let skipped =
+            DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 2, to: 2, reason };
+        assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 3)])]);
+    }
+
+    #[test]
+    fn too_many_removals_during_read_restart_it() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(2_002), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        let items: Vec<_> = (1..=2_000).map(|seq| (NORMAL, seq)).collect();
+        let retry_id =
+            expect_read(&delivery.handle(removed(&items, RemovalReason::Acknowledged), 0), 1);
+        assert_ne!(read_id, retry_id);
+        assert_eq!(
+            delivery.handle(read_completed(read_id, 1, 2_002, vec![item(NORMAL, 1)], vec![]), 0),
+            []
+        );
+        let outputs = delivery
+            .handle(read_completed(retry_id, 1, 2_002, vec![item(NORMAL, 2_001)], vec![]), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 2_001)])]);
+    }
+
+    #[test]
+    fn gaps_are_reported_in_sequence_order() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(7), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        let gaps = vec![
+            Gap { from: 1, to: 2, reason: RemovalReason::Expired },
+            Gap { from: 4, to: 4, reason: RemovalReason::Cancelled },
+            Gap { from: 6, to: 6, reason: RemovalReason::Expired },
+        ];
+        let items = vec![item(NORMAL, 3), item(NORMAL, 5)];
+        let outputs = delivery.handle(read_completed(read_id, 1, 7, items, gaps), 0);
+        let skipped = |from, to, reason| DeliveryOutput::Skipped {
+            id: id(1),
+            priority: NORMAL,
+            from,
+            to,
+            reason,
+        };
+        let expected = [
+            skipped(1, 2, RemovalReason::Expired),
+            push(1, &[(NORMAL, 3)]),
+            skipped(4, 4, RemovalReason::Cancelled),
+            push(1, &[(NORMAL, 5)]),
+            skipped(6, 6, RemovalReason::Expired),
+        ];
+        assert_eq!(outputs, expected);
+    }
+
+    #[test]
+    fn expired_buffered_messages_merge_into_one_gap() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, DeliveryWindow { messages: 1, bytes: 1_000 }), 0);
+        for seq in 1..=5 {
+            delivery.handle(DeliveryInput::Enqueued(item(NORMAL, seq)), 0);
+        }
+        for seq in [2, 4, 3] {
+            delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Expired), 0);
+        }
+        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        let reason = RemovalReason::Expired;
+        let skipped =
+            DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 2, to: 4, reason };
+        assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 5)])]);
+    }
+
+    #[test]
+    fn message_past_ttl_is_not_pushed() {
+        let mut delivery = empty_state();
+        let mut expired = item(NORMAL, 1);
+        Arc::make_mut(&mut expired).expires_ms = 50;
+        delivery.handle(DeliveryInput::Enqueued(expired), 0);
+        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 60), 1);
+        let mut expired = item(NORMAL, 1);
+        Arc::make_mut(&mut expired).expires_ms = 50;
+        assert_eq!(delivery.handle(read_completed(read_id, 1, 2, vec![expired], vec![]), 60), []);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 60);
+        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Expired), 60);
+        let reason = RemovalReason::Expired;
+        let skipped =
+            DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 1, to: 1, reason };
+        assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 2)])]);
+    }
+
+    #[test]
+    fn resumed_subscription_receives_no_duplicates() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(6), 0);
+        let resume = SubscriptionResume {
+            in_flight: vec![(NORMAL, 3, 100)],
+            delivered: vec![(NORMAL, 2), (NORMAL, 1)],
+            unconfirmed: vec![(NORMAL, 4)],
+        };
+        let window = DeliveryWindow { messages: 2, bytes: 1_000 };
+        let input = DeliveryInput::Subscribe { id: id(1), connected_ms: 1, window, resume };
+        let outputs = delivery.handle(input, 0);
+        let acknowledge = DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 4)] };
+        assert_eq!(outputs[0], acknowledge);
+        assert_eq!(delivery.outstanding(id(1)), Some((4, 1)));
+        let read_id = expect_read(&outputs[1..], 1);
+        // The storage read does not return message 1, because the shard has already deleted that
+        // message after an acknowledgement.
+        let items = (2..6).map(|seq| item(NORMAL, seq)).collect();
+        let outputs = delivery.handle(read_completed(read_id, 1, 6, items, vec![]), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 5)])]);
+        assert_eq!(delivery.outstanding(id(1)), Some((4, 2)));
+    }
+
+    #[test]
+    fn ack_of_unoffered_message_is_ignored() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, LARGE_WINDOW), 0);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
+        let acked = |seq| DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, seq)] };
+        assert_eq!(delivery.handle(acked(2), 0), []);
+        // Until the shard has removed a message, each repeated acknowledgement of it must cause a
+        // new `Acknowledge` proposal.
+        for _ in 0..2 {
+            let outputs = delivery.handle(acked(1), 0);
+            assert_eq!(
+                outputs,
+                [DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 1)] }]
+            );
+        }
+        assert_eq!(
+            delivery.handle(DeliveryInput::Acked { id: id(7), items: vec![(NORMAL, 1)] }, 0),
+            []
+        );
+    }
+
+    #[test]
+    fn subscription_over_limit_evicts_oldest() {
+        let limits = DeliveryLimits { max_subscriptions: 2, ..DeliveryLimits::default() };
+        let mut delivery = DeliveryState::new(limits, &MailboxCounts::default(), 0);
+        delivery.handle(subscribe(1, LARGE_WINDOW), 0);
+        delivery.handle(subscribe(2, LARGE_WINDOW), 0);
+        assert_eq!(
+            delivery.handle(subscribe(3, LARGE_WINDOW), 0),
+            [DeliveryOutput::Evicted(id(1))]
+        );
+        assert_eq!(delivery.active(), Some(id(3)));
+    }
+
+    fn by_id(name: &str) -> AckItem {
+        AckItem::Id(MessageId::new(name).unwrap())
+    }
+
+    #[test]
+    fn rest_ack_resolves_only_offered_messages() {
+        let mut delivery = empty_state();
+        let offered = [item(NORMAL, 1), item(NORMAL, 2), item(Priority::Low, 1)];
+        delivery.record_offers(&offered);
+        let items = [by_id("normal-2"), by_id("normal-4"), AckItem::Seq(Priority::Low, 1)];
+        let (positions, unknown) = delivery.resolve_acks(&items);
+        assert_eq!(positions, [(NORMAL, 2), (Priority::Low, 1)]);
+        assert_eq!(unknown, [by_id("normal-4")]);
+        assert!(!delivery.is_idle());
+        for message in offered {
+            delivery.handle(removed(&[message.position()], RemovalReason::Acknowledged), 0);
+        }
+        assert!(delivery.is_idle());
+        assert_eq!(delivery.resolve_acks(&[by_id("normal-2")]).0, []);
+    }
+
+    #[test]
+    fn rest_ack_resolves_pushed_message() {
+        let mut delivery = empty_state();
+        delivery.handle(subscribe(1, LARGE_WINDOW), 0);
+        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
+        delivery.handle(DeliveryInput::Unsubscribe(id(1)), 0);
+        assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, 1)]);
+    }
+
+    #[test]
+    fn messages_with_same_id_are_acknowledged_oldest_first() {
+        let mut delivery = empty_state();
+        let mut copy = item(NORMAL, 2);
+        Arc::make_mut(&mut copy).message_id = item(NORMAL, 1).message_id.clone();
+        delivery.record_offers(&[item(NORMAL, 1), copy.clone()]);
+        for seq in [1, 2] {
+            // Simulate a REST read, which returns the second message with the same id again for as
+            // long as it is pending.
+            delivery.record_offers(std::slice::from_ref(&copy));
+            assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, seq)]);
+            delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Acknowledged), 0);
+        }
+    }
+
+    #[test]
+    fn untracked_ack_resolves_only_messages_from_earlier_terms() {
+        let delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(9), 1_000);
+        let summary = |accepted_ms| MessageSummary {
+            priority: NORMAL,
+            seq: 1,
+            sender: DeviceId::new("s").unwrap(),
+            message_id: MessageId::new("x").unwrap(),
+            accepted_ms,
+            is_retained: false,
+        };
+        assert_eq!(delivery.resolve_untracked_ack(&summary(999)), Some((NORMAL, 1)));
+        assert_eq!(delivery.resolve_untracked_ack(&summary(1_000)), None);
+    }
+}

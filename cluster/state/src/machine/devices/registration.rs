@@ -1,0 +1,238 @@
+//! Decides who owns a device id: registration, release, reservation and bans.
+
+use heliograph_cluster_api::RecoveryCodes;
+use heliograph_storage::{self as storage, RowsWrite};
+
+use super::api_keys::{delete_keys, issue_key, key_row};
+use crate::{
+    machine::{
+        Ban, Outcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
+        apply_context::ApplyContext,
+        mailbox::contacts,
+        rows::{self, ApiKeyRow, DeviceRow, OwnershipProof, layout},
+    },
+    model::{DeviceId, MailboxKey},
+};
+
+/// Time after which a registration expires if none of its API keys was used (1 week).
+const UNUSED_REGISTRATION_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// Registers a device or issues another API key to it. Applying the same command twice has no
+/// further effect.
+pub(crate) fn register<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    register: &Register,
+    config: &ShardConfig,
+    now_ms: u64,
+) -> Result<Outcome, storage::Error> {
+    let existing = rows::read_device(ctx.rows, &register.mailbox)?;
+    let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
+    if let Some(value) = ctx.rows.get(&row_key)? {
+        let stored_key: ApiKeyRow = rows::decode(&value)?;
+        let is_retry = stored_key == key_row(register)
+            && existing.is_some_and(|device| device.public_key == register.public_key);
+        return Ok(if is_retry { Outcome::Registered } else { Outcome::KeyIdTaken });
+    }
+    if existing.as_ref().is_some_and(|device| device.ownership == OwnershipProof::Banned) {
+        return Ok(Outcome::Banned);
+    }
+    let uses_first_use_policy = register.policy != RegistrationRules::Legacy;
+    let mut device = match existing {
+        None => new_device_row(register, now_ms),
+        Some(device) if uses_first_use_policy && is_registration_expired(&device, now_ms) => {
+            delete_keys(ctx, &register.mailbox, &device.key_ids);
+            new_device_row(register, now_ms)
+        }
+        Some(device)
+            if device.device != register.device || device.public_key != register.public_key =>
+        {
+            return Ok(Outcome::DeviceTaken);
+        }
+        Some(mut device) if register.signed => {
+            let new_ownership = match device.ownership {
+                OwnershipProof::Claimed => OwnershipProof::Proven,
+                OwnershipProof::UsedUnproven => OwnershipProof::Established,
+                ownership => ownership,
+            };
+            if new_ownership != device.ownership {
+                // This is the device's first signed registration, so revoke its existing API keys.
+                // They were issued without a signature, possibly to an attacker who only knew the
+                // public key.
+                delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
+            }
+            if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
+                contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, &register.mailbox)?;
+            }
+            DeviceRow { ownership: new_ownership, ..device }
+        }
+        Some(device)
+            if uses_first_use_policy && device.ownership == OwnershipProof::Claimed
+                || register.policy == RegistrationRules::WithApiKey =>
+        {
+            device
+        }
+        Some(_) => return Ok(Outcome::DeviceTaken),
+    };
+    if device.ownership.is_unused() {
+        // Each registration restarts the 1-week expiry period of an unused device.
+        device.registered_ms = now_ms;
+    }
+    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
+    let dropped: Vec<u64> = device.key_ids.drain(..excess).collect();
+    delete_keys(ctx, &register.mailbox, &dropped);
+    issue_key(ctx, register, &mut device);
+    Ok(Outcome::Registered)
+}
+
+/// Builds the row for a newly registered device.
+pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
+    let ownership = match (register.policy, register.signed) {
+        (RegistrationRules::Legacy, _) => OwnershipProof::Established,
+        (_, true) => OwnershipProof::Proven,
+        (_, false) => OwnershipProof::Claimed,
+    };
+    DeviceRow {
+        device: register.device.clone(),
+        public_key: register.public_key,
+        registered_ms: now_ms,
+        key_ids: Vec::new(),
+        ownership,
+        recovery: RecoveryCodes::default(),
+        links: Vec::new(),
+    }
+}
+
+/// Returns `true` if a device's registration has expired, because it is at least a week old and
+/// none of its API keys was ever used.
+///
+/// A registration does not expire if an operator reserved the device id, or if the device has a
+/// valid recovery code.
+fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
+    let is_unused = device.ownership.is_unused() && !device.key_ids.is_empty();
+    is_unused
+        && !device.recovery.has_valid_code(now_ms)
+        && now_ms.saturating_sub(device.registered_ms) >= UNUSED_REGISTRATION_TTL_MS
+}
+
+/// Reassigns a device id to a new public key and revokes the device's API keys.
+pub(crate) fn release<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    ReleaseDevice { mailbox, device, public_key, requested_ms, clears_contacts }: &ReleaseDevice,
+    now_ms: u64,
+) -> Result<Outcome, storage::Error> {
+    let existing = rows::read_device(ctx.rows, mailbox)?;
+    if existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned) {
+        return Ok(Outcome::Banned);
+    }
+    if *requested_ms == 0 {
+        return Ok(reserve(ctx, existing, (mailbox, device, public_key), now_ms));
+    }
+    if let Some(existing) = &existing
+        && (existing.device != *device
+            || existing.public_key == *public_key && existing.registered_ms >= *requested_ms)
+    {
+        return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
+    }
+    let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
+    delete_keys(ctx, mailbox, &key_ids);
+    if *clears_contacts {
+        contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
+    }
+    rows::write_device(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
+    Ok(Outcome::KeysRevoked { key_ids })
+}
+
+/// Reserves a device id for a public key, unless the id already has an owner.
+fn reserve<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    existing: Option<DeviceRow>,
+    (mailbox, device, public_key): (&MailboxKey, &DeviceId, &[u8; 32]),
+    now_ms: u64,
+) -> Outcome {
+    match existing {
+        Some(existing) if !is_registration_expired(&existing, now_ms) => {
+            match existing.device == *device && existing.public_key == *public_key {
+                true => Outcome::KeysRevoked { key_ids: Vec::new() },
+                false => Outcome::DeviceTaken,
+            }
+        }
+        existing => {
+            delete_keys(
+                ctx,
+                mailbox,
+                &existing.map(|existing| existing.key_ids).unwrap_or_default(),
+            );
+            rows::write_device(
+                ctx.rows,
+                mailbox,
+                &reserved_device_row(device, *public_key, now_ms),
+            );
+            Outcome::Registered
+        }
+    }
+}
+
+/// Builds the device row for an id that an operator has reserved for a public key. The reservation
+/// does not expire.
+fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
+    DeviceRow {
+        device: device.clone(),
+        public_key,
+        registered_ms: now_ms,
+        key_ids: Vec::new(),
+        ownership: OwnershipProof::Claimed,
+        recovery: RecoveryCodes::default(),
+        links: Vec::new(),
+    }
+}
+
+/// Bans a device and revokes its API keys, or lifts the ban.
+pub(crate) fn ban<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    Ban { mailbox, device, is_banned }: &Ban,
+    now_ms: u64,
+) -> Result<Outcome, storage::Error> {
+    let existing = rows::read_device(ctx.rows, mailbox)?;
+    let was_banned =
+        existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
+    let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
+    if was_banned == *is_banned {
+        return Ok(none_revoked);
+    }
+    if !is_banned {
+        // Lift the ban. If the device was registered before the ban, it must sign its next
+        // registration. Otherwise, its id becomes free again.
+        match existing.filter(|existing| existing.public_key != [0; 32]) {
+            Some(existing) => {
+                rows::write_device(
+                    ctx.rows,
+                    mailbox,
+                    &DeviceRow { ownership: OwnershipProof::UsedUnproven, ..existing },
+                );
+            }
+            None => ctx.rows.delete(&layout::device(mailbox)),
+        }
+        return Ok(none_revoked);
+    }
+    let existing = existing.unwrap_or_else(|| DeviceRow {
+        device: device.clone(),
+        public_key: [0; 32],
+        registered_ms: now_ms,
+        key_ids: Vec::new(),
+        ownership: OwnershipProof::Banned,
+        recovery: RecoveryCodes::default(),
+        links: Vec::new(),
+    });
+    let DeviceRow { key_ids, .. } = &existing;
+    delete_keys(ctx, mailbox, key_ids);
+    let key_ids = key_ids.clone();
+    let banned = DeviceRow {
+        key_ids: Vec::new(),
+        ownership: OwnershipProof::Banned,
+        recovery: RecoveryCodes::default(),
+        links: Vec::new(),
+        ..existing
+    };
+    rows::write_device(ctx.rows, mailbox, &banned);
+    Ok(Outcome::KeysRevoked { key_ids })
+}
