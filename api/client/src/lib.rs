@@ -81,7 +81,7 @@ pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
 pub use types::{
-    AckMode, Capabilities, DeliveryReport, FileNotification, GatewayStatus, OutgoingMessage,
+    AckMode, DeliveryReport, FileNotification, GatewayCapabilities, GatewayStatus, OutgoingMessage,
     ReceiveOptions, ReceivedMessage, SendReceipt,
 };
 pub use websocket::{

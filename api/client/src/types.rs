@@ -197,13 +197,13 @@ pub struct GatewayStatus {
     /// The protocol version.
     pub version: String,
     /// The features that the gateway supports.
-    pub capabilities: Capabilities,
+    pub capabilities: GatewayCapabilities,
 }
 
 /// The features that the gateway supports.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
-pub struct Capabilities {
+pub struct GatewayCapabilities {
     /// Whether the gateway accepts WebSocket connections.
     pub websocket_enabled: bool,
     /// The URL of the WebSocket endpoint.

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 /// The addresses and file locations of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeInfo {
+pub struct ManifestNode {
     /// The node id.
     pub id: u16,
     /// The id of the node's original process, before any restart.
@@ -50,7 +50,7 @@ struct NodeEntry {
 ///
 /// # Errors
 /// Returns an error if the file is unreadable, malformed or has an unsupported format version.
-pub fn read(path: &Path) -> Result<Option<Vec<NodeInfo>>> {
+pub fn read(path: &Path) -> Result<Option<Vec<ManifestNode>>> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
@@ -73,7 +73,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<NodeInfo>>> {
         let mqtt = entry.mqtt_url.as_ref().and_then(|url| url.strip_prefix("mqtt://"));
         let mqtt = mqtt.map(str::parse).transpose().context("`mqtt_url` has an invalid address")?;
         let NodeEntry { id, pid, data_dir, config, log, .. } = entry;
-        Ok(NodeInfo { id, pid, http, mqtt, admin: None, data_dir, config, log })
+        Ok(ManifestNode { id, pid, http, mqtt, admin: None, data_dir, config, log })
     };
     manifest.nodes.into_iter().map(node).collect::<Result<_>>().map(Some)
 }

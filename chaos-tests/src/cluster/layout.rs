@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{ClientProtocol, ClusterOptions, NodeInfo, PeerNetwork, ports::PortBlock};
+use super::{ClientProtocol, ClusterOptions, ManifestNode, PeerNetwork, ports::PortBlock};
 use crate::{
     address::{MAX_INITIAL_NODES, MAX_NODES, node_ip, proxy_ip},
     wire::TlsMode,
@@ -127,9 +127,9 @@ impl ClusterLayout {
 
     /// Returns a node's addresses and file locations. The process id is 0 until the node is
     /// started.
-    pub(super) fn node(&self, id: u16) -> NodeInfo {
+    pub(super) fn node(&self, id: u16) -> ManifestNode {
         let dir = self.node_dir(id);
-        NodeInfo {
+        ManifestNode {
             id,
             pid: 0,
             http: self.socket_addr(id, HTTP_PORT_OFFSET),

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    NodeInfo, ProcessHandle, ProcessUsage, heliograph_binary,
+    ManifestNode, ProcessHandle, ProcessUsage, heliograph_binary,
     layout::{ClusterLayout, PORT_COUNT},
     options::{ClockMode, ClusterOptions, DiskMode, PeerNetwork},
     ports::PortBlock,
@@ -65,9 +65,9 @@ pub struct LocalCluster {
     options: ClusterOptions,
     pub(super) layout: ClusterLayout,
     security: TlsMode,
-    nodes: Vec<NodeInfo>,
+    nodes: Vec<ManifestNode>,
     /// Nodes that have left the cluster.
-    removed_nodes: BTreeMap<u16, NodeInfo>,
+    removed_nodes: BTreeMap<u16, ManifestNode>,
     running: BTreeMap<u16, Process>,
     disks: BTreeMap<u16, FaultyDisk>,
     clocks: BTreeMap<u16, FaultyClock>,
@@ -97,7 +97,7 @@ impl LocalCluster {
         let ports = PortBlock::reserve(PORT_COUNT)?;
         let layout = ClusterLayout::create(&dir.path().join("data"), &binary, &ports, &options)?;
         let security = layout.security()?;
-        let nodes: Vec<NodeInfo> = layout.members().iter().map(|id| layout.node(*id)).collect();
+        let nodes: Vec<ManifestNode> = layout.members().iter().map(|id| layout.node(*id)).collect();
         let links = match options.peer_network {
             PeerNetwork::Direct => None,
             PeerNetwork::Proxied => {
@@ -173,12 +173,12 @@ impl LocalCluster {
     }
 
     /// Returns all current and former nodes, which are all the nodes that have a log file.
-    pub fn all_known_nodes(&self) -> Vec<NodeInfo> {
+    pub fn all_known_nodes(&self) -> Vec<ManifestNode> {
         self.nodes.iter().chain(self.removed_nodes.values()).cloned().collect()
     }
 
     /// Returns the spare node, which is not an initial member and can join later.
-    pub fn spare_node(&self) -> NodeInfo {
+    pub fn spare_node(&self) -> ManifestNode {
         self.layout.node(self.layout.spare_node_id())
     }
 
@@ -255,7 +255,7 @@ impl LocalCluster {
     }
 
     /// Returns all current nodes in order of id, whether running or not.
-    pub fn nodes(&self) -> &[NodeInfo] {
+    pub fn nodes(&self) -> &[ManifestNode] {
         &self.nodes
     }
 
@@ -270,7 +270,7 @@ impl LocalCluster {
     }
 
     /// Returns the client endpoint of a node, including its TLS settings.
-    pub(super) fn endpoint(&self, node: &NodeInfo) -> ClientEndpoint {
+    pub(super) fn endpoint(&self, node: &ManifestNode) -> ClientEndpoint {
         ClientEndpoint { addr: node.http, tls: self.security.clone() }
     }
 
@@ -278,7 +278,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Returns an error if the node is unknown.
-    pub fn node(&self, id: u16) -> Result<&NodeInfo> {
+    pub fn node(&self, id: u16) -> Result<&ManifestNode> {
         self.nodes.iter().find(|node| node.id == id).with_context(|| format!("unknown node {id}"))
     }
 

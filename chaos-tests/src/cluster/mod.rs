@@ -20,7 +20,7 @@ mod rollback;
 mod status;
 
 pub use self::{
-    dev_manifest::{NodeInfo, read as read_manifest},
+    dev_manifest::{ManifestNode, read as read_manifest},
     local::LocalCluster,
     metrics::metric_sum,
     options::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, PeerNetwork},

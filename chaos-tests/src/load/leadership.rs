@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 use crate::{
-    cluster::{NodeInfo, StatusSummary, metric_sum},
+    cluster::{ManifestNode, StatusSummary, metric_sum},
     wire::ClientEndpoint,
 };
 
@@ -46,7 +46,10 @@ pub(super) struct LeadershipSnapshot {
 
 impl LeadershipSnapshot {
     /// Captures a snapshot from the given nodes, which must all be running.
-    pub(super) async fn capture(nodes: &[NodeInfo], endpoints: &[ClientEndpoint]) -> Result<Self> {
+    pub(super) async fn capture(
+        nodes: &[ManifestNode],
+        endpoints: &[ClientEndpoint],
+    ) -> Result<Self> {
         let terms = match nodes.first().context("the cluster has no nodes")?.admin {
             Some(admin) => {
                 let leaders = StatusSummary::fetch(admin).await?.leaders;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{leadership::LeadershipSnapshot, process_stats::ProcessStats};
 use crate::{
     cluster::{
-        ClientProtocol, ClusterOptions, LocalCluster, NodeInfo, PeerNetwork, ProcessUsage,
+        ClientProtocol, ClusterOptions, LocalCluster, ManifestNode, PeerNetwork, ProcessUsage,
         process_usage, read_manifest,
     },
     faults::Impairment,
@@ -68,7 +68,7 @@ impl ClusterSpec {
             radios: mqtt_enabled,
             link_delay_ms: delay_ms,
             ..
-        } = *self;
+        } = self;
         let peer_network = if delay_ms > 0 { PeerNetwork::Proxied } else { PeerNetwork::Direct };
         let impairment = Impairment { delay_ms, ..Impairment::default() };
         ClusterOptions {
@@ -86,7 +86,7 @@ impl ClusterSpec {
 /// The cluster that a benchmark runs against.
 #[derive(Debug)]
 pub struct TargetCluster {
-    nodes: Vec<NodeInfo>,
+    nodes: Vec<ManifestNode>,
     endpoints: Vec<ClientEndpoint>,
     /// The cluster, if the benchmark started it. Held so that it runs until the benchmark ends.
     _cluster: Option<LocalCluster>,
@@ -147,7 +147,7 @@ impl TargetCluster {
 
     /// Returns the MQTT endpoint of each node.
     pub(super) fn mqtt_endpoints(&self) -> Result<Vec<ClientEndpoint>> {
-        let endpoint = |node: &NodeInfo| node.mqtt.map(ClientEndpoint::plain);
+        let endpoint = |node: &ManifestNode| node.mqtt.map(ClientEndpoint::plain);
         let endpoints: Option<_> = self.nodes.iter().map(endpoint).collect();
         endpoints.context("the nodes have no MQTT listener for radios")
     }

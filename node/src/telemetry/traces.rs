@@ -76,7 +76,7 @@ impl TraceSink for OtlpSink {
             trace_id = %trace,
             span = span.stage.name(),
             took_ms = span.duration.as_secs_f64() * 1e3,
-            facts = ?span.attributes,
+            attributes = ?span.attributes,
             "recorded message span"
         );
         if self.queue.try_send(to_span_data(trace, self.node, span)).is_err() {
