@@ -18,7 +18,8 @@ use crate::{
 const FORMAT_VERSION: u32 = 1;
 /// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// The incarnation of a newly created data directory.
+/// The first value of the counter that distinguishes a node's current disk from its earlier disks.
+/// A newly created data directory has this value.
 const INITIAL_INCARNATION: u32 = 1;
 /// Default subdirectory for the storage keys.
 pub(crate) const KEYS_DIR: &str = "keys";
@@ -118,7 +119,7 @@ struct IdentityFile {
     format: u32,
     cluster_id: String,
     node: u16,
-    /// The incarnation number of this node's disk.
+    /// A counter that distinguishes this node's current disk from its earlier disks.
     incarnation: u32,
 }
 
@@ -203,7 +204,8 @@ impl DataDir {
         result.map_err(io_error(&path))
     }
 
-    /// Returns the incarnation of this node's disk. Peers reject earlier incarnations.
+    /// Returns the counter that distinguishes this node's current disk from its earlier disks.
+    /// Other nodes reject this node if it presents an older value.
     pub(crate) fn incarnation(&self) -> u32 {
         self.incarnation
     }

@@ -49,7 +49,8 @@ impl ExitError {
         Self { reason, error: error.into(), is_logged: false }
     }
 
-    /// Returns `true` if the cause is a full, read-only or failing disk, which may recover.
+    /// Returns `true` if this error was caused by a disk that is full, read-only or failing. Such a
+    /// disk may work again later.
     pub(crate) fn is_disk_failure(&self) -> bool {
         self.error.chain().any(|cause| {
             let storage = cause.downcast_ref::<heliograph_storage::Error>();
@@ -59,7 +60,8 @@ impl ExitError {
         })
     }
 
-    /// Logs the error, so that `report` does not print it again.
+    /// Writes the error to the log and marks it as logged. The `report` method then does not print
+    /// the error a second time.
     pub(crate) fn log(mut self) -> Self {
         tracing::error!("{self}");
         self.is_logged = true;
@@ -88,7 +90,7 @@ impl ExitError {
 
 impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The alternate form joins the causes with ": " on one line.
+        // The `{:#}` format prints the error and all its causes on one line, separated by ": ".
         write!(f, "{:#}", self.error)
     }
 }
@@ -136,7 +138,8 @@ mod tests {
             ExitReason::Unavailable,
             ExitReason::Interrupted,
         ];
-        // 0 means success, and clap uses 2 for usage errors.
+        // The documentation also lists two exit codes that are not in `ExitReason`: 0 for success,
+        // and 2 for clap's usage errors.
         let mut codes: Vec<u8> = reasons.iter().map(|reason| *reason as u8).chain([0, 2]).collect();
         codes.sort_unstable();
         assert_eq!(documented, codes);

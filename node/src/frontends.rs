@@ -28,7 +28,8 @@ use crate::{
     pki::certificate,
 };
 
-/// Names of the frontend histograms that measure durations of up to a day.
+/// Names of the frontends' histogram metrics that measure durations of up to a day, and therefore
+/// need larger buckets.
 pub(crate) const LONG_DURATION_HISTOGRAMS: &[&str] = mesh::LONG_DURATION_HISTOGRAMS;
 
 /// Builds all frontends that the configuration enables.
@@ -72,8 +73,11 @@ pub(crate) fn build(
     Ok(frontends)
 }
 
-/// Collects the entity handlers of all frontends, including disabled ones. This node may lead
-/// shards that frontends on other nodes use.
+/// Collects the handlers that apply changes to the frontends' replicated objects (entities), such
+/// as accounts and uploads.
+///
+/// The handlers of disabled frontends are included. Another node may have such a frontend enabled,
+/// and this node may lead a shard that the frontend uses.
 pub(crate) fn entity_handlers(
     frontends: &[Box<dyn Frontend>],
 ) -> Result<HandlerRegistry, ExitError> {

@@ -74,8 +74,9 @@ fn run(command: Command) -> Result<(), ExitError> {
 
 #[cfg(all(test, feature = "jemalloc"))]
 mod tests {
-    /// Writes from unaligned buffers can make Linux first read the file pages that they overwrite.
-    /// See `docs/adr/0009-segment-indexes.md`.
+    /// Checks that large buffers start at a memory page boundary. When a file is written from an
+    /// unaligned buffer, Linux may first read the pages that are about to be overwritten. See
+    /// `docs/adr/0009-segment-indexes.md`.
     #[test]
     fn large_allocations_are_page_aligned() {
         let buffers: Vec<Vec<u8>> = (0..64).map(|_| vec![0; 8 << 20]).collect();

@@ -72,7 +72,8 @@ enum LinkRole {
 }
 
 impl LinkCode {
-    /// Derives the key that protects the key exchange. Only the two devices know its secret.
+    /// Derives the key with which two devices encrypt their private keys when they are linked. It
+    /// comes from the secret in the link code, which only those two devices know.
     fn shared_key(&self) -> DeviceEncryptionKey {
         let name = DeviceId::new("link").expect("the literal is a valid device id");
         DeviceEncryptionKey::new(name, &DeviceKey::from_secret(&self.secret))
@@ -95,7 +96,8 @@ impl LinkCode {
             (self.shared_key(), STANDARD.decode(wrapped).map_err(|_| CryptoError)?);
         let plaintext = shared_key.decrypt(&shared_key.contact(), role.name(), &ciphertext)?;
         let (private, name) = plaintext.split_first_chunk().ok_or(CryptoError)?;
-        // The device id came from the untrusted relay, so check it against the encrypted copy.
+        // The relay reported `device`, and the relay is not trusted. Check that `device` equals the
+        // device id that was encrypted together with the key.
         match name == device.as_str().as_bytes() {
             true => DeviceEncryptionKey::from_private(device.clone(), private),
             false => Err(CryptoError),
@@ -226,8 +228,9 @@ mod tests {
         let wrapped = code.wrap_key(LinkRole::Initiator, &own_key);
         let unwrapped = parsed.unwrap_key(LinkRole::Initiator, &device("phone"), &wrapped).unwrap();
         assert_eq!(unwrapped.contact(), own_key.contact());
-        // The relay cannot substitute another device id, reflect a key to its sender, or decrypt
-        // the key.
+        // Check three attacks that the relay could try on the encrypted key: claim that it is from
+        // another device, send it back to its sender, and decrypt it with a guessed secret. Each
+        // must fail.
         assert!(parsed.unwrap_key(LinkRole::Initiator, &device("mallory"), &wrapped).is_err());
         assert!(parsed.unwrap_key(LinkRole::Responder, &device("phone"), &wrapped).is_err());
         let guessed = LinkCode { secret: [8; SECRET_BYTES], ..code };

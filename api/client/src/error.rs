@@ -147,7 +147,8 @@ impl ClientError {
         match self {
             Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
             Self::Rejected(rejection) => rejection.is_retryable(),
-            // Reconnecting can succeed after these close codes. See `docs/reference/mosa-http.md`.
+            // After these WebSocket close codes, a new connection can succeed.
+            // `docs/reference/mosa-http.md` describes the codes.
             Self::Closed(code) => matches!(code, 1006 | 1011 | 1012 | 1013 | 4408),
             Self::InvalidResponse
             | Self::InvalidRoots

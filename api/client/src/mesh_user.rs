@@ -20,11 +20,12 @@ use serde_json::{Value, json};
 
 use crate::{Client, ClientError, rest::parse};
 
-/// Maximum number of node keys to try. With 65,000 other nodes, 1 key in 65,000 yields a node
-/// number that is already taken.
+/// Maximum number of keys to try when creating a web user's Meshtastic identity. Each key
+/// determines a Meshtastic node number, which may already be taken. With 65,000 numbers in use,
+/// that happens for 1 key in 65,000.
 const MAX_KEY_ATTEMPTS: u32 = 100;
-/// Number of encrypted packets prepared per message. The extra packets are for retries if the radio
-/// cannot accept the first.
+/// Number of encrypted Meshtastic packets that the client prepares for each message. If the radio
+/// cannot accept the first packet, the other packets are used for retries.
 const PACKETS_PER_MESSAGE: u32 = 3;
 
 /// A Meshtastic web user who is signed in to one gateway.
@@ -49,9 +50,10 @@ pub struct RadioMessage {
     pub id: String,
     /// The node id of the radio, such as `!a1b2c3d4`.
     pub node_id: String,
-    /// Whether the radio sent the message.
+    /// `true` if the radio sent the message to the web user, and `false` if the web user sent it to
+    /// the radio.
     pub is_inbound: bool,
-    /// The delivery state, such as `DELIVERED`.
+    /// How far the delivery of the message has progressed, such as `DELIVERED`.
     pub state: String,
     /// The message text, or `None` if the payload is not text or cannot be decrypted.
     pub text: Option<String>,
@@ -171,13 +173,13 @@ impl MeshUser {
         self.node_number.to_string()
     }
 
-    /// Encrypts a text of at most 200 bytes for the radio `to`, such as `!a1b2c3d4`. Reuse the
-    /// result for retries, so that the message is sent only once.
+    /// Encrypts a text of at most 200 bytes for the radio with the id `to`, such as `!a1b2c3d4`.
+    /// When retrying a send, reuse the result, so that the radio gets the message only once.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `node_unknown` if no gateway has heard the radio. Returns [`ClientError::InvalidResponse`]
-    /// if the radio has no public key.
+    /// `node_unknown` if no gateway has received a packet from the radio. Returns
+    /// [`ClientError::InvalidResponse`] if the radio has no public key.
     pub async fn encrypt(&self, to: &str, id: &str, text: &str) -> Result<Value, ClientError> {
         let radio: RadioResponse = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
@@ -206,9 +208,10 @@ impl MeshUser {
             .map(|response| response.state)
     }
 
-    /// Returns the messages that changed after the cursor `after`, and the next cursor.
+    /// Returns this user's radio messages that are new or have changed since the cursor `after`.
+    /// Also returns the cursor for the next call.
     ///
-    /// Pass 0 as the first cursor. Waits up to `wait` for a change.
+    /// Pass 0 as the first cursor. If nothing has changed, waits up to `wait` for a change.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
@@ -238,7 +241,8 @@ impl MeshUser {
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
             data.as_text().map(str::to_owned)
         };
-        // A plaintext message needs no decryption, but its sender is not authenticated.
+        // The server sets `text` only if the message was sent in plaintext. Such a message needs no
+        // decryption, but its sender is not authenticated.
         let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
         RadioMessage { id: message_id, node_id, is_inbound, state, text, is_plaintext }
     }

@@ -26,7 +26,8 @@ use crate::{
     types::ack_fields,
 };
 
-/// Maximum response body size. Receiving 4 MiB of message content takes 6 MiB of JSON.
+/// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 4 MiB of
+/// message content is 6 MiB long.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// Idle timeout of pooled connections. Shorter than the gateway's idle timeout.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,8 +71,8 @@ impl fmt::Debug for ClientConfig {
 
 impl Default for ClientConfig {
     fn default() -> Self {
-        // Longer than the gateway's default 10 s timeout, so that the gateway's error arrives
-        // first.
+        // The request timeout is longer than the gateway's own default timeout of 10 s. For a slow
+        // request, the client therefore receives the gateway's error before it times out itself.
         let timeout = Duration::from_secs(15);
         let clock = Env::system().clock;
         Self { timeout, roots_pem: Vec::new(), gateway_name: None, clock }
@@ -222,8 +223,8 @@ impl Client {
         parse::<RegisterResponse>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
 
-    /// Builds a proof of key ownership: the public key, and a signed challenge if the gateway
-    /// issues challenges.
+    /// Builds the JSON fields that prove that `device` owns `key`. They always contain the public
+    /// key. If the gateway issues challenges, they also contain a challenge and its signature.
     pub(crate) async fn ownership_proof(
         &self,
         device: &DeviceId,
@@ -261,7 +262,8 @@ impl Client {
         let name = text.lines().next().unwrap_or_default();
         let expected =
             self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
-        // Any server can claim a generated name, so accept one only on loopback, as with
+        // A gateway without a public URL generates a name for itself, and any server could claim
+        // such a name. Accept a generated name only from a gateway on this machine, such as
         // `heliograph dev`.
         let is_local = is_generated_name(name) && is_loopback(expected);
         if !is_local && !name.eq_ignore_ascii_case(expected) {
@@ -313,7 +315,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sets the contact state of another device. `None` removes the contact entry.
+    /// Approves or blocks `device` as a sender of messages to this device. If `state` is `None`,
+    /// removes the earlier approval or block.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
@@ -398,8 +401,8 @@ impl Client {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-        // Gateways only issue keys that are valid header values, so treat an invalid key as
-        // missing.
+        // Building the request fails if the API key is not a valid HTTP header value. Gateways
+        // never issue such a key, so report the key as missing.
         request.body(Full::new(body)).map_err(|_| ClientError::MissingApiKey)
     }
 

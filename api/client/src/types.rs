@@ -14,9 +14,12 @@ use serde_json::{Value, json};
 /// The way a WebSocket client confirms that it received a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckMode {
-    /// A WebSocket Pong confirms the messages read from the socket. Messages from a connection's
-    /// backlog and first 10 seconds are not pushed again, but REST returns them until they are
-    /// acknowledged.
+    /// The client confirms the messages that it has read by answering the gateway's WebSocket Ping
+    /// with a Pong.
+    ///
+    /// Some messages are not deleted by this confirmation: those that were waiting when the
+    /// connection opened, and those from its first 10 seconds. The gateway does not push them
+    /// again, but the REST API returns them until they are acknowledged.
     Pong,
     /// The application acknowledges each message explicitly.
     Explicit,
@@ -87,8 +90,8 @@ pub struct SendReceipt {
 pub struct ReceivedMessage {
     /// The message's id in the recipient's mailbox.
     pub message_id: MessageId,
-    /// The id chosen by the sender. Set if the gateway changed the id because another sender had
-    /// used it.
+    /// The message id that the sender chose. Set only if the gateway gave the message a new id,
+    /// because another sender had already used the chosen id.
     #[serde(default)]
     pub sender_message_id: Option<MessageId>,
     /// The id of the sending device.
@@ -108,12 +111,13 @@ pub struct ReceivedMessage {
     /// The time the message was accepted, in Unix milliseconds. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub timestamp_ms: u64,
-    /// The sequence number, counted per mailbox and priority.
+    /// The message's sequence number. Each mailbox has a separate counter for each priority.
     pub seq: u64,
     /// The original recipient, if this message is a copy from a linked device.
     #[serde(default)]
     pub copy_for: Option<DeviceId>,
-    /// Whether the content was too large to copy. Only the original recipient has it.
+    /// Whether this message is a copy for a linked device and has no content, because the content
+    /// was too large to copy. Only the original recipient has the content.
     #[serde(default)]
     pub content_missing: bool,
     /// Whether the gateway has lost the content. The sender must send the message again.
@@ -122,7 +126,8 @@ pub struct ReceivedMessage {
     /// The announced file, if this message is a file notification. The content is then empty.
     #[serde(flatten)]
     pub file: Option<FileNotification>,
-    /// The delivery report, if this message is one. The content is then empty.
+    /// Set if this message is a report on the delivery of a message that this device sent. The
+    /// `content` field is then empty.
     #[serde(flatten)]
     pub report: Option<DeliveryReport>,
 }
@@ -138,7 +143,8 @@ pub struct DeliveryReport {
 }
 
 impl ReceivedMessage {
-    /// Returns the id that the sender used when encrypting the message.
+    /// Returns the message id that the sender chose, even if the gateway has replaced it. The
+    /// sender encrypted the message with this id, so decryption needs it.
     pub fn original_id(&self) -> &MessageId {
         self.sender_message_id.as_ref().unwrap_or(&self.message_id)
     }
@@ -168,7 +174,8 @@ pub struct ReceiveOptions {
     pub limit: usize,
     /// Maximum time to wait for the first message. Zero returns immediately.
     pub wait: Duration,
-    /// Returns only messages after this priority and sequence number, in delivery order.
+    /// The priority and sequence number of a message. If set, only messages that come after that
+    /// message in delivery order are returned.
     pub after: Option<(Priority, u64)>,
 }
 
@@ -192,7 +199,8 @@ impl ReceiveOptions {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct GatewayStatus {
-    /// The gateway's state: `online`, `degraded` or `draining`.
+    /// The gateway's health: `online`, `degraded`, or `draining` (the node is sending its clients
+    /// to other nodes).
     pub status: String,
     /// The protocol version.
     pub version: String,
@@ -215,7 +223,8 @@ pub struct GatewayCapabilities {
     /// The gateway's time in Unix seconds. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub server_time: u64,
-    /// The deduplication window for message ids, in seconds. 0 if the gateway is not Heliograph.
+    /// Number of seconds for which the gateway remembers a message id, in order to detect a
+    /// repeated send. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub dedup_window_seconds: u64,
 }

@@ -5,7 +5,8 @@
 
 use std::{ffi::OsString, fmt};
 
-/// All renames. Only the first entry that matches is applied, because no command has more than one.
+/// All subcommands, flags and values that were renamed after release 0.2. Only the first entry that
+/// matches a command line is applied, because no command has more than one rename.
 const RENAMES: &[Rename] = &[
     Rename::FlagToCommand {
         command: "cluster stuck",
@@ -46,18 +47,20 @@ const RENAMES: &[Rename] = &[
     Rename::Flag { command: "radio", old: "--answer", new: "--auto-reply" },
 ];
 
-/// A spelling of release 0.2 and its replacement.
+/// A subcommand, flag or value from release 0.2, together with its new name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rename {
     /// A renamed subcommand.
     Command { old: &'static str, new: &'static str },
     /// A renamed flag of `command`.
     Flag { command: &'static str, old: &'static str, new: &'static str },
-    /// A renamed value of the positional argument of `command`. All flags of `command` must take a
-    /// value, so that the positional argument can be told apart from their values.
+    /// A renamed value of the positional argument of `command`.
+    ///
+    /// Every flag of `command` must take a value. Otherwise the rewrite could mistake the
+    /// positional argument for the value of a flag.
     Value { command: &'static str, old: &'static str, new: &'static str },
-    /// A flag of `command` that became the subcommand `new`. The flag's value becomes a positional
-    /// argument.
+    /// A flag of `command` that was replaced by the subcommand `new`. The value of the old flag
+    /// becomes the positional argument of the new subcommand.
     FlagToCommand { command: &'static str, flag: &'static str, new: &'static str },
 }
 
@@ -69,8 +72,9 @@ pub(super) fn rewrite(args: &mut Vec<OsString>) -> Option<Rename> {
 }
 
 impl Rename {
-    /// Rewrites `args`, in which the command begins at index `start`. Returns `None` and changes
-    /// nothing if the old spelling is not used.
+    /// Replaces the deprecated name with the new name in the command line `args`. The subcommand
+    /// begins at index `start`. If `args` does not use the deprecated name, returns `None` and
+    /// changes nothing.
     fn apply(self, args: &mut Vec<OsString>, start: usize) -> Option<()> {
         match self {
             Self::Command { old, new } => {
@@ -99,7 +103,8 @@ impl Rename {
         Some(())
     }
 
-    /// Returns the old and the new spelling, each with its command.
+    /// Returns the deprecated form and the new form of the command line, such as `send --unsealed`
+    /// and `send --unencrypted`.
     fn spellings(self) -> (String, String) {
         match self {
             Self::Command { old, new } => (old.to_owned(), new.to_owned()),

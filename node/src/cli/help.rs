@@ -145,7 +145,8 @@ pub(super) fn extend(root: Command) -> Command {
     add_examples(root, &[]).help_template(template)
 }
 
-/// Returns a help template that lists the top-level commands under the headings of [`GROUPS`].
+/// Returns the clap template for `heliograph --help`. The template lists the top-level commands in
+/// groups, under the headings in [`GROUPS`].
 fn root_template(root: &Command) -> String {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
@@ -155,7 +156,8 @@ fn root_template(root: &Command) -> String {
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for name in names {
-            // clap adds the `help` command only when it parses the command line.
+            // The lookup finds no `help` subcommand, because clap adds it only when parsing the
+            // command line. Use a fixed description for it.
             let about = root.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print the help of a command".into(), StyledStr::to_string);
             let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
@@ -178,8 +180,8 @@ fn add_examples(command: Command, path: &[&str]) -> Command {
     })
 }
 
-/// Returns the examples for the command at `path`. A parent command gets one example for each of
-/// its first subcommands.
+/// Returns the example command lines for the help of the command at `path`. A command with
+/// subcommands gets one example per subcommand, and at most `MAX_PARENT_EXAMPLES` in total.
 fn examples_for(path: &[&str], is_parent: bool) -> Vec<String> {
     let mut lines = EXAMPLES.to_vec();
     lines.retain(|line| line.split(' ').take(path.len()).eq(path.iter().copied()));
@@ -259,8 +261,9 @@ mod tests {
         commands
     }
 
-    /// A message may refer to a command by its name alone. If it gives any argument, it must give
-    /// all required arguments.
+    /// Checks that clap can parse every `heliograph` command that an error or help text quotes. A
+    /// text may quote only the name of a command. If the text includes any argument, it must
+    /// include all required arguments.
     #[test]
     fn commands_quoted_in_messages_parse() {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -271,7 +274,8 @@ mod tests {
         let (root, mut parser) = (command(), command().no_binary_name(true));
         let mut failures = Vec::new();
         for line in &lines {
-            // Format arguments get a value that most parsers accept.
+            // Replace each format placeholder in the quoted command, such as `{id}`, with `1`. Most
+            // argument parsers accept that value.
             let fill = |word| if str::contains(word, '{') { "1" } else { word };
             let words: Vec<_> = split(line).into_iter().map(fill).collect();
             let is_name = words.iter().try_fold(&root, |parent, word| parent.find_subcommand(word));

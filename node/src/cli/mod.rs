@@ -44,7 +44,8 @@ use crate::{
     serve::ServeArgs,
 };
 
-/// The text printed by `--version`. `chaos injected-bugs` checks for the `+injected-bugs` suffix.
+/// The text printed by `--version`. A build with deliberate bugs for testing has the suffix
+/// `+injected-bugs`, which the `chaos injected-bugs` command checks for.
 const VERSION: &str = if cfg!(feature = "injected-bugs") {
     concat!(env!("CARGO_PKG_VERSION"), "+injected-bugs")
 } else {
@@ -106,7 +107,7 @@ pub(crate) enum Command {
     /// Generate man pages for packaging
     #[command(hide = true)]
     Manual(ManPagesArgs),
-    /// Print a digest of each replica on a stopped node, as JSON Lines
+    /// Print a hash of the data in each replica on a stopped node, as JSON Lines
     #[command(hide = true)]
     StateDigest(StateDigestArgs),
 }

@@ -29,7 +29,8 @@ pub(crate) struct StateDigestArgs {
 /// Runs `heliograph state-digest`.
 pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     let dir = args.data_dir.join("state");
-    // Check first, because opening the store would create a missing directory.
+    // Check that the state directory exists before opening the store, because opening the store
+    // would create the directory.
     if !dir.is_dir() {
         let error = anyhow::anyhow!("{} is not a data directory", args.data_dir.display());
         return Err(ExitError::new(ExitReason::DataDirectory, error));

@@ -17,8 +17,9 @@ pub(super) fn replicas() -> u8 {
     3
 }
 
-/// Default delay before an unreachable node is replaced. Longer than a node upgrade, and far
-/// shorter than the mean time to a second disk failure.
+/// Default time that a node may be unreachable before its replicas are recreated on other nodes. It
+/// is longer than a node needs for an upgrade. It is far shorter than the mean time until a second
+/// disk fails.
 pub(super) fn replace_after() -> Duration {
     Duration::from_secs(10 * 60)
 }
@@ -35,7 +36,8 @@ pub(super) fn admin_listen() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7401)
 }
 
-/// Default clock skew tolerance, as published in the MOSA API.
+/// Default for the maximum difference between a request's timestamp and the node's clock. The MOSA
+/// API documentation specifies this value.
 pub(super) fn timestamp_skew() -> Duration {
     Duration::from_secs(300)
 }
@@ -45,12 +47,14 @@ pub(super) fn trusted_proxies() -> Vec<Subnet> {
     Subnet::LOOPBACK.to_vec()
 }
 
-/// Default connection limit. At 10 KB per TLS connection, it takes 500 MB.
+/// Default maximum number of client connections. Each TLS connection uses about 10 KB of memory, so
+/// this many connections use 500 MB.
 pub(super) fn max_connections() -> usize {
     50_000
 }
 
-/// Returns the server crate's default CPU share per frontend.
+/// Default percentage of the worker threads that the Mosaic and Meshtastic frontends may each use.
+/// The value comes from `heliograph_server`.
 pub(super) fn frontend_cpu_share() -> u8 {
     heliograph_server::ListenerLimits::default().frontend_cpu_percent
 }

@@ -7,9 +7,10 @@ use std::fmt;
 
 use figment::value::{Dict, Value};
 
-/// Keys that were renamed after release 0.2, as `(deprecated, current)`.
+/// Configuration keys that were renamed after release 0.2, as `(deprecated name, current name)`.
 ///
-/// A key in an array of tables, such as `mesh.issuers`, is renamed in every table.
+/// If a key is inside a TOML array of tables, such as `mesh.issuers`, it is renamed in every table
+/// of the array.
 pub(super) const RENAMED_KEYS: &[(&str, &str)] = &[
     ("client.connections-max", "client.max-connections"),
     ("client.memory-max", "client.max-memory"),
@@ -34,26 +35,29 @@ pub(super) const RENAMED_KEYS: &[(&str, &str)] = &[
     ("traces.ratio", "traces.sample-ratio"),
 ];
 
-/// Values that were renamed after release 0.2, as `(key, deprecated, current)`.
+/// Configuration values that were renamed after release 0.2, as
+/// `(key, deprecated value, current value)`.
 pub(super) const RENAMED_VALUES: &[(&str, &str, &str)] =
     &[("mosaic.users", "added", "allowlist"), ("mosaic.users", "everybody", "everyone")];
 
-/// The key whose values are the names of other keys.
+/// The configuration key whose value is a list of other configuration keys. Deprecated key names in
+/// that list must be translated too.
 const IGNORE_DRIFT: &str = "cluster.ignore-drift";
 
 /// A use of a deprecated name. Displays as a warning that names the replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Deprecation {
-    /// A deprecated key in the file.
+    /// The configuration file uses the deprecated key `old` instead of `new`.
     Key { old: &'static str, new: &'static str },
-    /// A deprecated environment variable.
+    /// The deprecated environment variable `old` is set instead of `new`.
     Variable { old: String, new: String },
-    /// A deprecated value of `key`.
+    /// The configuration key `key` has the deprecated value `old` instead of `new`.
     Value { key: &'static str, old: &'static str, new: &'static str },
 }
 
 impl Deprecation {
-    /// Returns the error message for a configuration that also sets the replacement.
+    /// Returns the error message for a configuration that sets both this deprecated name and the
+    /// name that replaces it.
     pub(super) fn conflict_message(&self) -> String {
         let (old, new) = match self {
             Self::Key { old, new } | Self::Value { old, new, .. } => (*old, *new),
@@ -101,7 +105,8 @@ pub(super) fn translate(config: &mut Value) -> Result<Vec<Deprecation>, Deprecat
     Ok(found)
 }
 
-/// Returns the name that the file uses for `key`, so that an error can point to the right line.
+/// Returns the deprecated name of `key` if the configuration file uses that name, and `key`
+/// otherwise. Error messages need this name to find the right line in the file.
 pub(super) fn key_as_written(key: &str, deprecations: &[Deprecation]) -> String {
     let renamed = deprecations.iter().find_map(|deprecation| match deprecation {
         Deprecation::Key { old, new } => key.strip_prefix(new).map(|rest| format!("{old}{rest}")),
@@ -113,7 +118,8 @@ pub(super) fn key_as_written(key: &str, deprecations: &[Deprecation]) -> String 
 /// A deprecated key and its replacement are both set.
 struct BothSet;
 
-/// Moves the value at the dotted path `old` to `new`. Returns `true` if there was a value.
+/// Renames the configuration key `old` to `new` inside `parent`. Both are paths such as
+/// `limits.ttl-max`. Returns `true` if `old` was set.
 fn rename_key(parent: &mut Value, old: &str, new: &str) -> Result<bool, BothSet> {
     let table = match parent {
         Value::Dict(_, table) => table,
@@ -132,7 +138,8 @@ fn rename_key(parent: &mut Value, old: &str, new: &str) -> Result<bool, BothSet>
             let value = table.get_mut(from).and_then(as_table).and_then(|from| from.remove(old));
             let Some(value) = value else { return Ok(false) };
             let section = table.entry(to.to_owned()).or_insert_with(|| Dict::new().into());
-            // If the section is not a table, parsing reports the error later.
+            // The section for the new key may not be a TOML table. Do not report that here, because
+            // parsing the configuration reports it later.
             let Some(section) = as_table(section) else { return Ok(true) };
             (value, section, new)
         }

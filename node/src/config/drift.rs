@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 use super::Config;
 use crate::fs_util::{self, FileMode};
 
-/// File in the data directory that stores the last known effective configuration.
+/// The file in the data directory where the node saves the configuration values that the cluster
+/// actually uses, as last seen by the node.
 const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 
 const REPLICAS: &str = "cluster.replicas";
@@ -30,9 +31,11 @@ const ZONE: &str = "cluster.members.zone";
 const DEDUP_WINDOW: &str = "limits.dedup-window";
 const PUSH: &str = "push.enabled";
 
-/// Every key that only takes effect when a cluster is formed or a node joins.
+/// The configuration keys that only take effect when a cluster is formed or a node joins. Changing
+/// them in the file later has no effect.
 ///
-/// A member's address is not among them, because a node prefers the address in its own file.
+/// A member's address is not in this list, because a node prefers the address in its own
+/// configuration file to the address stored in the cluster.
 pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     REPLICAS,
     SHARDS,
@@ -72,32 +75,39 @@ pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
 /// A configured value that differs from the value the cluster uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
-    /// The configuration key, from [`BOOTSTRAP_KEYS`].
+    /// The configuration key whose value differs from the value that the cluster uses. It is one of
+    /// [`BOOTSTRAP_KEYS`].
     pub(crate) key: &'static str,
-    /// A sentence that states the configured and the effective value.
+    /// A sentence for the operator that states the configured value and the value that the cluster
+    /// actually uses.
     pub(crate) problem: String,
-    /// A sentence that explains how to resolve the drift.
+    /// A sentence that tells the operator how to make the configuration and the cluster agree
+    /// again.
     pub(crate) fix: String,
 }
 
-/// The configuration values that a cluster actually uses.
+/// The settings and members that a cluster actually uses, which may differ from those in a node's
+/// configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct EffectiveConfig {
-    /// The replica count; 0 in old clusters, whose nodes use their own configuration.
+    /// The number of replicas per shard. It is 0 for an old cluster that never stored this number.
+    /// The nodes of such a cluster take the number from their own configuration.
     replicas: u8,
     shards: usize,
     dedup_window_ms: u64,
     /// The zone of each node that has joined.
     members: BTreeMap<u16, String>,
-    /// Configured members that an operator has removed from the cluster. They are not drift.
+    /// The ids of nodes that are still listed in `cluster.members`, but that an operator has
+    /// removed from the cluster. The node does not warn about them.
     removed: BTreeSet<u16>,
     /// The value of each cluster setting, by its name.
     settings: BTreeMap<String, String>,
 }
 
 impl EffectiveConfig {
-    /// Reads the values from the cluster's metadata. `previous` shows which nodes were removed.
+    /// Reads the values that the cluster uses from its metadata, `topology`. `previous` is the last
+    /// result, and is needed to recognize nodes that have been removed from the cluster.
     pub(crate) fn new(topology: &Topology, config: &Config, previous: &Self) -> Self {
         let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
         let members: BTreeMap<_, _> =
@@ -115,11 +125,13 @@ impl EffectiveConfig {
         }
     }
 
-    /// Reads the values that the node last saved. Returns `None` if there are none.
+    /// Reads the cluster's values from the file that the node last saved in `data_dir`. Returns
+    /// `None` if the file is missing or invalid.
     pub(crate) fn load(data_dir: &Path) -> Option<Self> {
         let json = fs::read(data_dir.join(EFFECTIVE_CONFIG_FILE)).ok()?;
         let mut saved: Self = serde_json::from_slice(&json).ok()?;
-        // An older release may have saved a setting under its deprecated name.
+        // Translate deprecated setting names to the current names, because an older release may
+        // have written the file.
         for (old, new) in Setting::RENAMED {
             if let Some(value) = saved.settings.remove(*old) {
                 saved.settings.insert((*new).to_owned(), value);
@@ -137,7 +149,7 @@ impl EffectiveConfig {
         )
     }
 
-    /// Lists the values of `config` that differ from the effective ones.
+    /// Lists the values in `config` that differ from the values that the cluster actually uses.
     pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
         let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
         let drift = drift.chain(self.setting_drift(config));
@@ -145,7 +157,8 @@ impl EffectiveConfig {
         drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
     }
 
-    /// Compares the values that no command can change.
+    /// Lists the differences between `config` and the cluster for the values that are fixed when a
+    /// cluster is formed: the replica count, the shard count and the deduplication window.
     fn immutable_drift(&self, config: &Config) -> Vec<Drift> {
         let (cluster, mut drift) = (&config.cluster, Vec::new());
         let is_explicit = |key| config.explicit_keys.contains(key);
@@ -159,8 +172,9 @@ impl EffectiveConfig {
                 ),
             });
         };
-        // Report fewer replicas than the default even if the key is unset, because the operator may
-        // rely on the default.
+        // Normally a difference is reported only for a key that is set explicitly. If the cluster
+        // has fewer replicas than the default, report it even if the key is not set, because the
+        // operator may rely on the default.
         let has_fewer = self.replicas < cluster.replicas;
         if ![0, cluster.replicas].contains(&self.replicas) && (is_explicit(REPLICAS) || has_fewer) {
             let restore = ", or move to a new cluster with `heliograph backup` and \
@@ -238,9 +252,10 @@ fn setting_name(key: &str) -> &str {
     if key == PUSH { "push" } else { key.rsplit('.').next().unwrap_or(key) }
 }
 
-/// Returns the value of each setting as text that can be compared and logged.
+/// Returns the value of each cluster setting, by name, as text that can be compared and logged.
 ///
-/// Leaves out the settings that an old cluster never stored. Each node uses its own file for those.
+/// A cluster formed by an older release may never have stored some settings. Those settings are
+/// left out, because each node then takes them from its own configuration file.
 fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
     let policy = &settings.runtime;
     let is_stored = |setting: &Setting| match setting {
@@ -252,7 +267,8 @@ fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
         _ => true,
     };
     let text = |setting: &Setting| match setting {
-        // These are the addresses of clients, which must not reach a log.
+        // These lists contain IP addresses of clients, which must never be logged. Use a hash of
+        // the list instead.
         Setting::SharedNetworks(list) | Setting::BannedNetworks(list) if !list.is_empty() => {
             let sorted: BTreeSet<_> = list.iter().map(ToString::to_string).collect();
             let text = Vec::from_iter(sorted).join(",");
@@ -277,8 +293,8 @@ mod tests {
     const TWO_MEMBERS: &str = "replicas = 1\nmembers = [{ id = 1, address = \"a:7400\", zone = \"east\" }, \
                        { id = 2, address = \"b:7400\" }]";
 
-    /// Loads a configuration with `cluster` appended to `[cluster]` and `extra` appended to
-    /// `[client]`.
+    /// Writes and loads a minimal test configuration. The text `cluster` is added to the
+    /// `[cluster]` section, and the text `extra` to the `[client]` section.
     fn config(cluster: &str, extra: &str, environment: &[(&str, &str)]) -> Config {
         let dir = tempfile::tempdir().unwrap();
         for name in ["n.crt", "n.key", "ca.crt"] {
@@ -355,7 +371,8 @@ mod tests {
 
         let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
         assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);
-        // A cluster that never stored the setting uses the node's file.
+        // If the cluster has never stored the registration setting, each node uses the value in its
+        // own file. No difference must then be reported.
         topology.settings.runtime.registration = None;
         assert_eq!(drift(&topology, &config(ONE_MEMBER, "registration = \"closed\"", &[])), []);
     }

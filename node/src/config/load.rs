@@ -165,7 +165,8 @@ fn env_overrides(
 struct EnvOverride {
     name: String,
     key: String,
-    /// A configuration that contains only this variable's value.
+    /// The environment variable's value, nested in tables so that it forms a configuration with
+    /// only this one key.
     table: Value,
 }
 
@@ -199,7 +200,8 @@ impl Provider for EnvOverride {
 
 /// Converts a figment error into a [`ConfigError`] with a location and a readable message.
 fn to_config_error(errors: figment::Error, locate: impl Fn(&str) -> String) -> ConfigError {
-    // The last error in the iteration is the root cause of the others.
+    // A figment error can hold several errors. Report the last one, which is the cause of the
+    // others.
     let count = errors.count();
     let error = errors.clone().into_iter().nth(count - 1).unwrap_or(errors);
     let variable = error
@@ -210,7 +212,8 @@ fn to_config_error(errors: figment::Error, locate: impl Fn(&str) -> String) -> C
     let location = match variable {
         Some(name) => format!("environment variable {name}"),
         None => {
-            // serde's error path does not always include the unknown field.
+            // For an unknown key, the path in the error does not always end with that key. Append
+            // the key if needed, so that its line in the file can be found.
             let unknown = match &error.kind {
                 Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
                 _ => None,
@@ -225,7 +228,8 @@ fn describe_error(error: &figment::Error) -> String {
     let key = error.path.join(".");
     match &error.kind {
         Kind::UnknownField(field, expected) => {
-            // serde's error path does not always include the unknown field.
+            // The path in the error may or may not end with the unknown key. Remove the key if it
+            // is there, to get the name of the section.
             let section = key.strip_suffix(field.as_str()).unwrap_or(&key).trim_end_matches('.');
             let expected = expected.join(", ");
             if section.is_empty() {

@@ -22,7 +22,7 @@ pub(crate) struct MeshSection {
     /// Private networks in which webhooks, push services and token issuers are allowed, in addition
     /// to the Internet.
     pub(crate) allowed_private_networks: Vec<Subnet>,
-    /// Maximum hop limit of a web user's message.
+    /// Maximum number of times that radios in the mesh may forward a message from a web user.
     pub(crate) max_hops: u32,
     /// Words that are not allowed in web user names, or in texts that a gateway sends under its own
     /// identity.

@@ -95,7 +95,9 @@ pub(crate) struct Config {
     /// Settings for graceful shutdown.
     #[serde(default)]
     pub(crate) shutdown: ShutdownSection,
-    /// The keys in [`drift::BOOTSTRAP_KEYS`] that the file or the environment sets explicitly.
+    /// The keys in [`drift::BOOTSTRAP_KEYS`] that are set in the configuration file or the
+    /// environment, and not left at their default. These keys only take effect when a cluster is
+    /// formed or a node joins.
     #[serde(skip)]
     pub(crate) explicit_keys: BTreeSet<&'static str>,
     /// The deprecated names that the file or the environment uses.
@@ -136,7 +138,8 @@ pub(crate) struct ClusterSection {
     /// Time that a node may be unreachable before its replicas are recreated on other nodes.
     #[serde(default = "defaults::replace_after", with = "humantime_serde")]
     pub(crate) replace_after: Duration,
-    /// Keys that only provide initial values, and are not reported if the cluster has other values.
+    /// Configuration keys for which the node does not warn when the cluster uses a different value.
+    /// Use this for keys that are only meant to provide the initial value.
     #[serde(default)]
     pub(crate) ignore_drift: Vec<String>,
 }
@@ -189,7 +192,8 @@ pub(crate) struct ClientSection {
     /// The policy for registering new devices.
     #[serde(default)]
     pub(crate) registration: RegistrationPolicy,
-    /// Texts that a client may sign to register without requesting a challenge.
+    /// Templates for texts that a client may sign to prove that it owns its key when it registers.
+    /// A client that signs such a text does not need to request a challenge first.
     #[serde(default)]
     pub(crate) registration_signature_texts: Vec<String>,
     /// The way WebSocket clients confirm that they received a message.
@@ -357,7 +361,7 @@ pub(crate) struct LimitsSection {
     pub(crate) max_ttl: Duration,
     /// Sustained rate limit for requests and frames, per device and node.
     pub(crate) requests_per_second: u32,
-    /// Burst size of the request rate limit.
+    /// Number of requests that a device may send at once, before `requests_per_second` limits it.
     pub(crate) requests_burst: u32,
     /// Maximum number of messages in a mailbox.
     pub(crate) mailbox_messages: u32,
@@ -365,7 +369,8 @@ pub(crate) struct LimitsSection {
     pub(crate) mailbox_size: Size,
     /// Percentage of a mailbox that one sender may fill.
     pub(crate) sender_share: u8,
-    /// Percentage of a mailbox that all devices less than a day old may fill together.
+    /// Percentage of a mailbox's capacity that new senders may fill together. A sender is new for
+    /// one day after it registers.
     pub(crate) new_device_share: u8,
     /// Maximum number of messages stored for an unregistered device id.
     pub(crate) unregistered_messages: u32,
@@ -377,7 +382,8 @@ pub(crate) struct LimitsSection {
     pub(crate) sender_size: Size,
     /// Maximum total size of one sender's files, across the cluster. 0 means unlimited.
     pub(crate) sender_files_size: Size,
-    /// Percentage of the cluster's disk capacity that devices less than a day old may fill.
+    /// Percentage of the cluster's disk capacity that new devices may fill together. A device is
+    /// new for one day after it registers.
     pub(crate) new_device_disk_share: u8,
     /// Time for which message ids are remembered to detect duplicates.
     #[serde(with = "humantime_serde")]
@@ -388,11 +394,13 @@ pub(crate) struct LimitsSection {
     pub(crate) ephemeral_frames: bool,
     /// Maximum registrations per hour from one IP address. 0 means unlimited.
     pub(crate) registrations_per_hour: u32,
-    /// Burst size of the registration rate limit.
+    /// Number of devices that may register at once from one IP address, before
+    /// `registrations_per_hour` limits it.
     pub(crate) registrations_burst: u32,
     /// Maximum connections and in-flight requests per IP address and node. 0 means unlimited.
     pub(crate) connections_per_address: u32,
-    /// Networks in which many users share one IP address.
+    /// Networks in which many users share one IP address, such as a school or a mobile carrier.
+    /// Addresses in these networks get higher per-address limits.
     pub(crate) shared_networks: Vec<Subnet>,
     /// Networks from which registrations and connections are rejected.
     pub(crate) banned_networks: Vec<Subnet>,
@@ -498,7 +506,8 @@ pub(crate) struct ShutdownSection {
 
 impl Default for ShutdownSection {
     fn default() -> Self {
-        // Two thirds of Kubernetes' default termination grace period of 30 s.
+        // Kubernetes kills a pod 30 s after asking it to stop, by default. The default shutdown
+        // timeout is two thirds of that time.
         Self { timeout: Duration::from_secs(20), delay: Duration::ZERO }
     }
 }
@@ -593,7 +602,8 @@ mod tests {
                 ("HELIOGRAPH_LOG__LEVEL", "info,heliograph_cluster=debug"),
                 ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "16MiB"),
                 ("HELIOGRAPH_CLUSTER__ID", "00000000000000000000000000000012"),
-                // Kubernetes sets these for a service named heliograph.
+                // Kubernetes sets the next two variables for a service named `heliograph`. They are
+                // not configuration overrides and must be ignored.
                 ("HELIOGRAPH_SERVICE_HOST", "10.0.0.1"),
                 ("HELIOGRAPH_PORT_8443_TCP", "tcp://10.0.0.1:8443"),
                 ("UNRELATED__ID", "9"),
@@ -654,7 +664,8 @@ mod tests {
         }
     }
 
-    /// Returns a valid value, other than the default, for a renamed key.
+    /// Returns a valid TOML value for the renamed configuration key `key`. The value differs from
+    /// the key's default, so that a test can see its effect.
     fn sample_value(key: &str) -> &'static str {
         match key.rsplit('.').next().unwrap() {
             "max-connections" | "connections-per-address" | "max-hops" => "3",
@@ -686,7 +697,8 @@ mod tests {
         minimal_config() + &client + &others.collect::<String>()
     }
 
-    /// Returns the loaded values, except file paths, and the deprecation warnings.
+    /// Loads a configuration. Returns its values by key, and its warnings about deprecated names.
+    /// File and directory paths are left out of the values.
     fn values_and_warnings(
         text: &str,
         environment: &[(&str, &str)],
@@ -717,7 +729,8 @@ mod tests {
     #[test]
     fn deprecated_variables_work_with_warning_unless_replacement_is_set() {
         let file = minimal_config();
-        // A variable cannot address one key in an array of tables.
+        // Skip the keys in `mesh.issuers`. It is an array of tables, and an environment variable
+        // cannot set a single key inside such an array.
         let keys = deprecated::RENAMED_KEYS.iter().filter(|(old, _)| !old.contains("issuers"));
         for &(old, new) in keys {
             let value = sample_value(new);
@@ -953,7 +966,8 @@ mod tests {
         flatten("", &config, &mut keys);
         for (key, value) in &mut keys {
             let table_key = key.split('.').next_back().unwrap_or_default();
-            // A key that the minimal file must set is documented as required.
+            // A key that the minimal configuration file must set has no default. For such a key,
+            // expect the word "required" in the documentation.
             let is_optional = key.starts_with("client.") || key.starts_with("acme.");
             if minimal_config().contains(&format!("{table_key} = ")) && !is_optional {
                 *value = "required".to_owned();
@@ -973,7 +987,8 @@ mod tests {
                 (key.to_owned(), default.to_owned())
             })
             .collect();
-        // Normalize durations, because the same value can be written in several ways.
+        // Convert durations to one format before comparing the documented and actual defaults. The
+        // same duration can be written in several ways, such as `60s` and `1m`.
         let normalize = |values: BTreeMap<String, String>| -> BTreeMap<String, String> {
             let normalize = |text: String| match humantime::parse_duration(text.trim_matches('"')) {
                 Ok(time) => format!("{time:?}"),

@@ -18,17 +18,20 @@ pub(crate) struct MosaicSection {
     pub(crate) roles: BTreeSet<ServerRole>,
     /// The policy for which users the server hosts. Must be the same on every node.
     pub(crate) users: UserPolicy,
-    /// The policy for who may read replies from non-users. Must be the same on every node.
+    /// Who may read the replies that this server's users receive from people that it does not host.
+    /// Must be the same on every node.
     pub(crate) inbox: InboxPolicy,
     /// The public Mosaic URLs of the cluster. Must be the same on every node.
     pub(crate) urls: Vec<String>,
     /// Bootstrap nodes of the BitTorrent DHT. The DHT is not used if empty.
     pub(crate) dht_bootstrap_nodes: Vec<String>,
-    /// The disk usage, in percent, at which Mosaic begins to reject new data.
+    /// The percentage of the disk that must be full before the Mosaic frontend begins to reject new
+    /// data.
     pub(crate) disk_share: u8,
-    /// The quota for all anonymous data in the cluster.
+    /// Maximum total size, across the cluster, of the Mosaic data that clients have submitted
+    /// anonymously.
     pub(crate) anonymous_size: Size,
-    /// The time after which anonymous data expires.
+    /// The time after which Mosaic data that a client submitted anonymously is deleted.
     #[serde(with = "humantime_serde")]
     pub(crate) anonymous_retention: Duration,
 }
@@ -60,8 +63,9 @@ impl MosaicSection {
         }
     }
 
-    /// Returns `true` if a restrictive inbox policy has no effect because the server is an outbox
-    /// for all users.
+    /// Returns `true` if `mosaic.inbox` restricts who may read replies, but the restriction cannot
+    /// work. That is the case if the server has the outbox role for all users, because it then
+    /// publishes every author's records.
     pub(super) fn has_ineffective_inbox_policy(&self) -> bool {
         self.inbox != InboxPolicy::Public
             && self.users == UserPolicy::Everyone

@@ -14,25 +14,27 @@ pub(crate) struct StorageSection {
     pub(crate) log_segment_size: Size,
     /// Size of sled's page cache.
     pub(crate) state_cache_size: Size,
-    /// Maximum time before a change is checkpointed to the state store. Limits log replay at
-    /// startup.
+    /// Maximum time that an applied change stays in memory before it is written to the state
+    /// database. This limits how much of the Raft log must be replayed at startup.
     #[serde(with = "humantime_serde")]
     pub(crate) checkpoint_age: Duration,
-    /// Maximum age of the snapshot of a shard that has changed.
+    /// Maximum age of a shard's Raft snapshot. An older snapshot is replaced if the shard's data
+    /// has changed.
     #[serde(with = "humantime_serde")]
     pub(crate) snapshot_age: Duration,
-    /// Total log size that all shards may accumulate after their snapshots. The state size applies
-    /// instead if it is larger.
+    /// Total size of the Raft log entries that all shards together may write before new snapshots
+    /// are taken. If the shards' stored data is large, the limit grows with the size of that data.
     pub(crate) snapshot_log_size: Size,
-    /// Minimum free disk space. Below it, the node rejects new messages and gives up its
-    /// leaderships.
+    /// Minimum free disk space. With less free space, the node rejects new messages and transfers
+    /// its Raft leaderships to other nodes.
     pub(crate) min_free_disk: Size,
-    /// Interval between scrubs, which read all stored data to detect corruption.
+    /// Interval between background scans (scrubs) that read all stored data to detect corruption.
     #[serde(with = "humantime_serde")]
     pub(crate) scrub_interval: Duration,
-    /// Maximum amount of data that a scrub reads per second.
+    /// Maximum amount of data that the background scan for corruption (scrub) reads per second.
     pub(crate) scrub_rate: Size,
-    /// Interval at which the storage encryption key is replaced and the old key is destroyed.
+    /// Interval at which the node replaces the key that encrypts its data on disk, and destroys the
+    /// old key.
     #[serde(with = "humantime_serde")]
     pub(crate) key_rotation_interval: Duration,
     /// Directory of the storage keys. Defaults to a subdirectory of the data directory.
@@ -41,7 +43,8 @@ pub(crate) struct StorageSection {
 
 impl Default for StorageSection {
     fn default() -> Self {
-        // The page cache can be small because the in-memory overlay holds the hot rows.
+        // The default for `state_cache_size` can be small, because frequently used rows are kept in
+        // a separate in-memory layer above sled.
         let checkpoint = CheckpointConfig::default();
         let scrub = ScrubConfig::default();
         Self {
@@ -50,13 +53,15 @@ impl Default for StorageSection {
             checkpoint_age: checkpoint.max_age,
             snapshot_age: checkpoint.max_snapshot_age,
             snapshot_log_size: Size(checkpoint.snapshot_log_bytes),
-            // Leaves space for writes in progress when the limit is reached: several log segments,
-            // one or two snapshots and a checkpoint.
+            // When free space drops to this limit, writes in progress must still be able to finish.
+            // 512 MiB is enough for several log segments, one or two snapshots and one write of the
+            // in-memory state to disk.
             min_free_disk: Size::mib(512),
             scrub_interval: scrub.interval,
             scrub_rate: Size(scrub.bytes_per_second),
-            // Daily rotation makes messages acknowledged yesterday unrecoverable. Pending messages
-            // are re-encrypted once a day.
+            // Replace the storage key daily, so that messages acknowledged yesterday can no longer
+            // be recovered from the disk. The cost is that messages still waiting for delivery are
+            // encrypted again once a day.
             key_rotation_interval: Duration::from_secs(24 * 60 * 60),
             key_dir: None,
         }

@@ -16,14 +16,15 @@ pub(crate) struct LogSection {
 
 impl Default for LogSection {
     fn default() -> Self {
-        // Silence noisy dependencies:
+        // The default filter hides log lines from dependencies that add no information:
         //
-        // - openraft's info events duplicate ours. It also warns twice per second and group about
-        //   each unreachable peer.
-        // - openraft logs an error for every call to a stopped Raft instance. We log the stop
-        //   ourselves.
-        // - Rejected membership changes are retried by the next leader.
-        // - ractor only logs actor starts and stops, and enters a span for every actor step.
+        // - openraft's info events repeat what Heliograph logs. For each unreachable peer, openraft
+        //   also logs two warnings per second in every Raft group.
+        // - openraft logs an error for every call to a stopped Raft instance. Heliograph already
+        //   logs the stop.
+        // - openraft logs rejected membership changes, but the next leader retries them.
+        // - ractor logs only that actors start and stop, and it enters a tracing span for every
+        //   step of an actor.
         Self {
             level: [
                 "info",
@@ -51,7 +52,8 @@ pub(crate) struct TracesSection {
 
 impl Default for TracesSection {
     fn default() -> Self {
-        // Sampling 1% still yields hundreds of traces per second on a busy cluster.
+        // By default, trace 1% of the messages. On a busy cluster, that is still hundreds of traces
+        // per second.
         Self { collector_url: None, sample_ratio: 0.01 }
     }
 }
@@ -69,7 +71,9 @@ pub(crate) enum LogFormat {
 
 /// Parses a log filter. Returns `None` if it is invalid.
 pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
-    // Reject unknown words. They would be parsed as module names and disable all other logging.
+    // Reject a word in the filter that is not a log level or a Heliograph module. The parser would
+    // take such a word, for example a misspelled level, as a module name and disable all other
+    // logging.
     let is_valid = |part: &str| {
         part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
     };

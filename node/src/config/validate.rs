@@ -22,27 +22,31 @@ const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
 /// Allowed replica counts. An even count tolerates no more failures than the odd count below it. 1
 /// is for evaluation.
 const VALID_REPLICA_COUNTS: [u8; 3] = [1, 3, 5];
-/// Allowed log segment sizes. Smaller segments roll over too often, and larger ones are freed too
-/// late.
+/// The minimum and maximum size of a Raft log segment file. With smaller segments, the node would
+/// start new files too often. With larger segments, disk space would be freed too late.
 const SEGMENT_SIZE_RANGE: [Size; 2] = [Size::mib(1), Size::mib(1024)];
 /// Minimum page cache size at which sled performs acceptably.
 const MIN_CACHE_SIZE: Size = Size::mib(1);
 /// Minimum client memory budget, enough for several maximum-size responses.
 const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64);
-/// Maximum retention of anonymous data. Timers cannot overflow at 10 years, and no operator needs
-/// more.
+/// The largest allowed value of `mosaic.anonymous-retention`: 10 years. This is short enough that
+/// timers cannot overflow, and longer than any operator needs.
 const MAX_RETENTION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// Maximum shutdown timeout. The supervisor's own timeout (90 s in systemd) usually expires first.
+/// The largest allowed value of `shutdown.timeout`. The service manager usually kills the process
+/// earlier, for example after 90 s with systemd.
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum key rotation interval. With a longer one, deleted data would stay recoverable for too
-/// long.
+/// The largest allowed interval between replacements of the storage encryption key. Deleted data
+/// can be recovered from the disk until the old key is destroyed, so a longer interval would be
+/// unsafe.
 const MAX_KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
 
-/// Maximum scrub interval. A longer one risks a second corruption before the first is repaired.
+/// The largest allowed interval between the background scans that detect corrupt data. With a
+/// longer interval, a second replica could become corrupt before the first is repaired.
 const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
 
-/// An invalid configuration value. Every message names the key first, then the fix.
+/// An error for an invalid configuration value. Each error message first names the configuration
+/// key, and then says how to correct its value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ValidationError {
@@ -169,9 +173,9 @@ pub(crate) enum ValidationError {
     PercentOutOfRange {
         /// The configuration key.
         key: &'static str,
-        /// The configured value.
+        /// The percentage that the configuration sets.
         value: u8,
-        /// The smallest valid value.
+        /// The smallest percentage that the configuration key allows.
         min: u8,
     },
     /// An ACME name is not a fully qualified DNS name.
@@ -206,7 +210,8 @@ pub(crate) enum ValidationError {
          Mosaic, remove `mosaic.listen`"
     )]
     MosaicRoles,
-    /// The Mosaic inbox policy would have no effect.
+    /// `mosaic.inbox` restricts who may read replies, but this would have no effect because the
+    /// server publishes the records of all users.
     #[error(
         "`mosaic.inbox` must be \"public\" if the server is an outbox for all users; set \
          `mosaic.users = \"allowlist\"`, or remove \"outbox\" from `mosaic.roles`"
@@ -461,7 +466,8 @@ fn validate_files(config: &Config) -> Result<(), ValidationError> {
         ("client.private-key-file", config.client.private_key_file.as_ref()),
     ];
     let token = ("admin.token-file", config.admin.token_file.as_ref());
-    // Initial members and nodes that have already joined do not need a join token.
+    // Require the join token file only if this node still has to join the cluster. Initial members
+    // and nodes that have already joined do not need a token.
     let is_member = config.cluster.members.iter().any(|member| member.id == config.node.id);
     let is_token_optional = is_member || DataDir::is_initialized(&config.node.data_dir);
     let join_token = config.node.join_token_file.as_ref().filter(|_| !is_token_optional);

@@ -57,7 +57,8 @@ impl CertificateAuthority {
     ) -> Result<(Self, CertifiedKeyPem), rcgen::Error> {
         let not_after = now + Duration::from_secs(CA_VALIDITY_DAYS * SECS_PER_DAY);
         let mut params = base_params(name, Vec::new(), now, not_after)?;
-        // A path length of 0 forbids intermediate CAs.
+        // Set the certificate's path length constraint to 0, so that this CA cannot create
+        // intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = generate_key()?;
@@ -87,8 +88,8 @@ impl CertificateAuthority {
         validity: Validity,
     ) -> Result<CertifiedKeyPem, rcgen::Error> {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        // The DNS name can exceed the 64-character limit of a common name, so use only its first
-        // label.
+        // A certificate's common name is limited to 64 characters, and the DNS name can be longer.
+        // Use only the part of the DNS name before the first dot.
         let common_name = dns_name.split('.').next().unwrap_or_default().to_owned();
         self.sign(&common_name, vec![dns_name], usages, validity)
     }

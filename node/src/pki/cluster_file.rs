@@ -30,7 +30,8 @@ struct RawClusterFile {
 #[serde(deny_unknown_fields)]
 struct RawClusterSection {
     id: String,
-    /// Overrides the default of 3 replicas if the cluster has fewer members.
+    /// The number of replicas per shard. Set only if the cluster has too few members for the
+    /// default of 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas: Option<u8>,
     members: Vec<RawMember>,

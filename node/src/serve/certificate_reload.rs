@@ -29,8 +29,9 @@ use crate::{
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(SECS_PER_DAY);
 /// The interval at which the node checks that it has a valid client certificate.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after startup in which a missing ACME certificate raises no alarm. The node must first
-/// read the certificate from the cluster, or complete the first order.
+/// The time after startup during which the node raises no alarm for a missing ACME certificate. The
+/// node needs this time to read the certificate from the cluster, or to obtain the first
+/// certificate from the ACME server.
 const ACME_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 const NOT_ISSUED_MESSAGE: &str = "The node has no certificate from the ACME certificate authority, so \
@@ -81,17 +82,19 @@ impl CertificateMonitor {
 
     fn update_metrics(&self) {
         for CertificateExpiry { kind, not_after } in self.expiries() {
-            // Label ACME certificates as client certificates, so that the same alerts cover both.
+            // In the metric, give an ACME certificate the same label as a client certificate from a
+            // file. One set of Prometheus alerts then covers both.
             let label = if kind == Kind::Acme { Kind::Client } else { kind }.to_string();
             metrics::gauge!(CERTIFICATE_EXPIRY_TIME, "certificate" => label).set(not_after as f64);
         }
     }
 
-    /// Reloads the node certificate, then the certificates of the client and admin listeners.
+    /// Reloads the certificate for connections between nodes, and then the certificates of the
+    /// client and admin listeners.
     ///
     /// # Errors
-    /// Stops at the first invalid certificate. That certificate and the remaining ones are not
-    /// replaced.
+    /// Fails at the first invalid certificate. The node keeps using the old version of that
+    /// certificate, and of all certificates that would be reloaded after it.
     pub(super) fn reload(
         &self,
         config: &Config,

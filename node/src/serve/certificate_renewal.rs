@@ -31,7 +31,8 @@ const RENEWED_CERT_FILE: &str = "node.pem";
 /// A certificate is renewed in the last third of its lifetime, which leaves months to fix a failing
 /// renewal.
 const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
-/// Interval between certificate checks. A change of the stored CA also triggers a check.
+/// Interval at which the node checks whether its certificate must be renewed or its certificate
+/// files have changed. The node also checks whenever the CA stored in the cluster changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay between attempts to watch the stored CA.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -71,7 +72,8 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
     };
     let initial_mtimes = certificate_mtimes(config);
     loop {
-        // Check the certificates both when the CA changes and when the interval passes.
+        // Wait until the CA stored in the cluster changes or `CHECK_INTERVAL` passes. In both
+        // cases, check the certificates next.
         let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
         if certificate_mtimes(config) != initial_mtimes {
             return;
@@ -118,8 +120,9 @@ async fn renew_if_due(
     else {
         return Ok(false);
     };
-    // Keep the current certificate's start time, so that peers accept the new one even if this
-    // node's clock is ahead.
+    // Give the new certificate the same start time as the current certificate. If this node's clock
+    // is ahead, a start time of "now" would be in the future for other nodes, and they would reject
+    // the certificate.
     let not_before = certificate::not_before(&current)?.min(now.as_secs());
     let days = LEAF_VALIDITY_DAYS + (now.as_secs() - not_before) / SECS_PER_DAY;
     let validity = Validity { start: Duration::from_secs(not_before), days };
@@ -127,7 +130,8 @@ async fn renew_if_due(
     let signed = ca::CertificateAuthority::load(&CertifiedKeyPem { certificate, key })
         .and_then(|ca| ca.sign_node(name, validity))
         .context("cannot sign a certificate with the CA stored in the cluster")?;
-    // Renewal gains nothing if the CA itself expires soon.
+    // A certificate cannot be valid for longer than its CA. If the CA expires soon, the new
+    // certificate gains less than a day, so keep the current one.
     if certificate::earliest_expiry(signed.certificate.as_bytes())? < not_after + SECS_PER_DAY {
         return Ok(false);
     }

@@ -91,16 +91,17 @@ pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stor
             path = %corruption.path.display(),
             offset = corruption.offset,
             reason = corruption.reason,
-            "log is corrupt, replicas that lost entries will not vote; check this disk"
+            "Raft log is corrupt, replicas that lost log entries will not vote; check this disk"
         );
     }
     let (log, snapshots, blobs) = (Arc::new(log), Arc::new(snapshots), Arc::new(blobs));
     Ok(Stores { log, state, snapshots, blobs, keys })
 }
 
-/// Opens the state store and the log in parallel, because both can be slow.
+/// Opens the state database and the Raft log in parallel, because opening each can be slow.
 ///
-/// The log is not written until the state store has reported which entries the log must contain.
+/// The state database records which entries the log must contain. Nothing is written to the log
+/// until that information is available.
 fn open_state_and_log(
     config: &StorageSection,
     dir: &DataDir,
@@ -125,7 +126,8 @@ fn open_state_and_log(
         });
         Ok(result)
     })?;
-    // Report a state store error first, because it also causes the log to fail.
+    // Check the result of opening the state database before the result of opening the log. If the
+    // database fails to open, the log fails too, and the log's error would hide the cause.
     let state = state.transpose()?;
     let (log, report) = result.context("cannot open the log").or_exit(ExitReason::DataDirectory)?;
     let state = state
@@ -207,7 +209,8 @@ fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
     let Some(path) = &config.node.join_token_file else { return Ok(None) };
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
-        // Validation already rejected a missing file for nodes that need the token.
+        // A missing token file is not an error here. If this node needed a join token, the
+        // configuration validation would already have failed.
         Err(error) if error.kind() == ErrorKind::NotFound => {
             tracing::info!(path = %path.display(), "join token file not found, starting without a token");
             return Ok(None);
@@ -274,8 +277,8 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
 pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
     match client_security(config, acme) {
         _ if config.admin.listen.ip().is_loopback() => Security::Plaintext,
-        // Use the node certificate, so that the admin API works before a client certificate is
-        // issued.
+        // Clients use no TLS, or use an ACME certificate that may not be issued yet. Serve the
+        // admin API with the certificate for connections between nodes, which is always available.
         Security::Plaintext | Security::Acme(_) => {
             let [certificate, key] =
                 certificate_renewal::peer_certificate_files(config).map(PemSource::File);
@@ -287,21 +290,23 @@ pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Se
 
 /// Time limits for the steps of a graceful shutdown.
 ///
-/// The steps take at most 75% of the deadline. The rest is for closing handshakes and the final
-/// checkpoint.
+/// Together the steps take at most 75% of `shutdown.timeout`. The remaining time is for closing
+/// connections and for writing the in-memory state to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ShutdownBudget {
-    /// Time for transferring leaderships. A transfer takes milliseconds unless the target lags.
+    /// Time allowed for transferring this node's Raft leaderships to other nodes. A transfer takes
+    /// milliseconds, unless the new leader's log is behind.
     pub(super) leadership_transfer: Duration,
-    /// Time for load balancers to notice that the node is not ready. Runs concurrently with
-    /// `connection_drain`.
+    /// Time allowed for load balancers to notice that the node is no longer ready. WebSocket
+    /// connections are closed during the same period.
     pub(super) readiness_propagation: Duration,
-    /// Time over which WebSockets are closed. With the default deadline, 50,000 connections
-    /// reconnect to other nodes at 10,000 per second.
+    /// The period over which the node gradually closes its WebSocket connections. With the default
+    /// shutdown timeout and 50,000 connections, 10,000 clients per second reconnect to other nodes.
     pub(super) connection_drain: Duration,
-    /// Time for in-flight requests to finish.
+    /// Time allowed during shutdown for client requests in progress to finish.
     pub(super) request_drain: Duration,
-    /// Time for transferring leaderships acquired during the drain, and for final acknowledgments.
+    /// Time allowed for the last step of the shutdown. The node transfers any Raft leaderships that
+    /// it gained after the shutdown began, and handles the final acknowledgments.
     pub(super) node_shutdown: Duration,
 }
 

@@ -22,26 +22,32 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// Delay before the first disk probe. Long enough for a transient error, such as a storage path
-/// failover, to clear.
+/// Delay between a disk failure and the first test of whether the disk works again. It is long
+/// enough for a temporary error to end, such as a switch to another path to network storage.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum delay between disk probes, which limits the time to notice a repaired disk.
+/// Maximum delay between tests of a failed disk. It limits how long the node takes to notice that
+/// the disk works again.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Uptime after which the count of consecutive restarts is reset.
+/// The node counts how many times in a row it has restarted after a disk failure. The count returns
+/// to zero when the process has run for this long.
 const RESTART_COUNT_RESET_AFTER: Duration = Duration::from_secs(600);
-/// Size of the probe file. Too large to be stored inline in an inode.
+/// Size of the file that is written to test the disk. It is large enough that the file system must
+/// use data blocks, and cannot store the content in the inode.
 const PROBE_BYTES: usize = 64 << 10;
 /// Name of the probe file in the data directory.
 const PROBE_FILE: &str = "probe";
-/// Environment variable that passes the number of consecutive restarts to the new process.
+/// The environment variable that tells a restarted process how many times in a row the node has
+/// restarted after a disk failure.
 const RESTART_COUNT_ENV: &str = "HELIOGRAPH_DISK_RESTART_COUNT";
-/// The name of [`RESTART_COUNT_ENV`] in release 0.2. A 0.2 process sets it when it restarts into an
-/// upgraded binary.
+/// The name that release 0.2 used for [`RESTART_COUNT_ENV`]. It is still read, because a 0.2
+/// process that restarts after a disk failure may execute an upgraded binary.
 const LEGACY_RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
-/// Minimum free space, in log segments: one full segment and the next.
+/// The free disk space required before a failed disk counts as healthy, as a number of Raft log
+/// segment files. There must be room for one full segment and the next one.
 const MIN_FREE_SEGMENTS: u64 = 2;
 
-/// Returns the number of consecutive restarts after disk failures.
+/// Returns how many times in a row the node has restarted after a disk failure. Returns 0 if
+/// `uptime` has reached `RESTART_COUNT_RESET_AFTER`.
 pub(super) fn restart_count(uptime: Duration) -> u32 {
     let restarts =
         std::env::var(RESTART_COUNT_ENV).or_else(|_| std::env::var(LEGACY_RESTART_COUNT_ENV));
@@ -65,8 +71,9 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
         match result.context("opening the stores panicked")? {
             Err(failure) if failure.is_disk_failure() => {
                 tracing::error!(%failure, "disk is unhealthy, delaying startup until it recovers");
-                // Report readiness to systemd, so that an operator waiting for startup can go on to
-                // repair the disk.
+                // Tell systemd that startup is complete, although the node is not serving.
+                // Otherwise an operator's `systemctl start` would keep waiting, when the operator
+                // needs to repair the disk.
                 systemd::notify_ready("waiting for the disk to recover");
                 DiskProbe::new(config, attempts).wait_until_healthy().await;
             }
@@ -85,8 +92,8 @@ pub(super) struct DiskProbe {
 }
 
 impl DiskProbe {
-    /// Creates a probe for the data directory. The initial backoff doubles with each previous
-    /// failed attempt.
+    /// Creates a health check for the disk that holds the data directory. `attempts` is the number
+    /// of earlier failed recoveries. Each of them doubles the delay before the first check.
     pub(super) fn new(config: &Config, attempts: u32) -> Self {
         let storage = &config.storage;
         let segments = MIN_FREE_SEGMENTS * storage.log_segment_size.bytes();
@@ -163,8 +170,8 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 pub(super) fn reexec(restarts: u32) -> ExitError {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "heliograph".into());
-    // Prefer the real path, which sets the process name. `/proc/self/exe` still works if the binary
-    // was replaced.
+    // Execute the binary by its real path if that file exists, because the path determines the
+    // process name. Otherwise use `/proc/self/exe`, which works even after the binary was replaced.
     let path = std::env::current_exe().ok().filter(|path| path.is_file());
     let path = path.unwrap_or_else(|| "/proc/self/exe".into());
     let error = Command::new(path)

@@ -1,4 +1,5 @@
-//! Reports configuration drift while the node runs: as an alarm, in the log and in a metric.
+//! Reports configured values that differ from the values that the cluster actually uses. A running
+//! node reports each difference as an alarm, in the log and in a metric.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -15,8 +16,11 @@ use crate::{
 
 /// The interval at which the node checks whether the cluster's metadata has changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest wait for the node to be ready before the first check. A node that has just started
-/// replays old metadata, but one that never becomes ready should still report drift.
+/// Maximum time to wait for the node to become ready before first comparing its configuration with
+/// the cluster's values.
+///
+/// A node that has just started replays old cluster metadata, so an earlier comparison could be
+/// wrong. The wait is limited so that a node that never becomes ready still reports differences.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Compares the configuration with the cluster's metadata whenever that changes.
@@ -49,7 +53,12 @@ pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
 
 fn report(alarms: &Alarms, drift: &[Drift], reported: &[Drift]) {
     for Drift { key, problem, fix } in drift.iter().filter(|drift| !reported.contains(drift)) {
-        tracing::warn!(key, problem, fix, "configured value is not in force");
+        tracing::warn!(
+            key,
+            problem,
+            fix,
+            "configured value is not in force, because the cluster uses a different value"
+        );
     }
     for &key in BOOTSTRAP_KEYS {
         let count = drift.iter().filter(|drift| drift.key == key).count();

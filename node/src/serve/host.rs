@@ -31,7 +31,8 @@ impl Host for LocalHost {
         let stats = rustix::fs::statvfs(&self.data_dir).ok()?;
         let log_bytes = dir_size(&self.data_dir.join("log")).unwrap_or(0);
         let bytes = |blocks: u64| blocks * stats.f_frsize;
-        // Like `df`, exclude reserved blocks from both the free and the total size.
+        // Exclude the blocks that the file system reserves for root from both the free size and the
+        // total size, as the `df` command does.
         let used = stats.f_blocks.saturating_sub(stats.f_bfree);
         let (free_bytes, total_bytes) = (bytes(stats.f_bavail), bytes(used + stats.f_bavail));
         Some(DiskUsage { free_bytes, log_bytes, total_bytes })

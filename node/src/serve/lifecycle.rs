@@ -29,8 +29,9 @@ use crate::{
 
 /// Interval at which a node logs why it is not ready.
 const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of not-ready warnings after which systemd is notified of readiness anyway. The first node
-/// of a cluster waits for peers that may be started after it.
+/// After this many warnings that the node is not ready, the node tells systemd that startup is
+/// complete anyway. The first node of a cluster cannot become ready without its peers, which may be
+/// started only after it.
 const WARNINGS_BEFORE_NOTIFY_READY: u32 = 3;
 /// Shutdown timeout after a failure. Accepted messages do not depend on a clean shutdown.
 const FAILURE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,7 +52,8 @@ struct RunningNode {
     network: Arc<QuicNetwork>,
     certificates: Arc<CertificateMonitor>,
     server: Server,
-    /// Canceled when the node shuts down.
+    /// The token that tells the server and the background tasks to stop. It is canceled when the
+    /// node shuts down.
     shutdown: CancellationToken,
     metrics_task: JoinHandle<()>,
     /// The task that exports traces to the collector.
@@ -71,7 +73,7 @@ enum StopCause {
     Failed(NodeFailure),
     /// The disk failed and has recovered.
     DiskRecovered {
-        /// The number of consecutive restarts so far.
+        /// How many times in a row the node has already restarted after a disk failure.
         restarts: u32,
     },
 }
@@ -83,7 +85,7 @@ pub(super) enum ExitAction {
     Exit,
     /// Restart with `exec`, because in-memory state cannot be trusted after a disk error.
     Reexec {
-        /// The number of consecutive restarts so far.
+        /// How many times in a row the node has already restarted after a disk failure.
         restarts: u32,
     },
 }
@@ -97,7 +99,7 @@ pub(super) async fn run(
 ) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let running = tokio::select! {
-        biased; // A shutdown request cancels startup.
+        biased; // Stop starting the node if a shutdown is requested.
         () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
@@ -120,7 +122,8 @@ pub(super) async fn run(
         StopCause::DiskRecovered { restarts } => {
             tracing::info!("disk recovered, restarting");
             running.shutdown.cancel();
-            // Stopping the server redirects clients to other nodes during the restart.
+            // Wait for the server to stop before stopping the node. A stopping server sends its
+            // clients to other nodes, which serve them while this process restarts.
             let close = async {
                 running.server.stopped().await;
                 running.node.shutdown(Duration::ZERO).await;
@@ -151,7 +154,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         data_dir = %config.node.data_dir.display(),
         "starting"
     );
-    // Run the cheap steps that are likely to fail before opening the stores.
+    // Opening the stores can be slow. First run the quick steps that often fail, such as building
+    // the frontends and binding the peer port, so that their errors appear early.
     let acme = frontends::build_acme(config)?;
     let frontends = frontends::build(config, recorder.clone(), acme.clone(), || {
         components::client_security(config, acme.as_ref())
@@ -233,7 +237,8 @@ async fn serve(
     let mut drain = None;
     loop {
         tokio::select! {
-            // Check for shutdown first, and for failure before readiness.
+            // If several events are ready, handle a shutdown signal first. Handle a failure of the
+            // node before reporting that the node is ready.
             biased;
             event = signals.recv() => match event {
                 SignalEvent::Shutdown => return StopCause::ShutdownRequested,
@@ -258,8 +263,8 @@ async fn serve(
                 tracing::info!(address = %running.server.local_addr(), "ready");
                 systemd::notify_ready("ready");
             }
-            // A drain moves leaderships and clients away like a shutdown, but the node keeps
-            // running its replicas.
+            // An operator asked to drain the node. Move its Raft leaderships and its clients to
+            // other nodes, as during a shutdown, but keep its replicas running.
             () = running.node.drain_requested(), if !is_draining => {
                 is_draining = true;
                 systemd::notify_status("draining");
@@ -294,7 +299,8 @@ async fn serve(
     }
 }
 
-/// Waits until the disk fails and then recovers. Returns the number of consecutive restarts so far.
+/// Waits until the disk fails and then works again. Returns how many times in a row the node has
+/// already restarted after a disk failure.
 async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
     let started = Instant::now();
     let reason = running.node.disk_failed().await;
@@ -323,8 +329,8 @@ impl RunningNode {
     async fn stop(self, config: &Config) {
         let budget = components::ShutdownBudget::new(config.shutdown.timeout);
         let stop = async {
-            // HTTP clients learn of the drain from their next response. The listener stays open for
-            // load balancers that have not noticed yet.
+            // From now on, each HTTP response tells the client that this node is shutting down. The
+            // listener stays open, because some load balancers have not noticed the shutdown yet.
             self.server.start_drain();
             self.node.drain(budget.leadership_transfer).await;
             tokio::join!(
@@ -338,7 +344,8 @@ impl RunningNode {
                 tracing::warn!(%error, "metrics upkeep task failed");
             }
             if let Some(trace_exporter) = self.trace_exporter {
-                // Limit the wait, so that an unresponsive collector cannot delay shutdown.
+                // Wait only briefly for the last traces to be exported, so that a trace collector
+                // that does not respond cannot delay the shutdown.
                 let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter).await;
             }
         };
@@ -363,7 +370,7 @@ async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&Cancel
 /// Runs `future`. Returns `None` if a shutdown signal arrives first.
 async fn unless_interrupted(signals: &mut Signals, future: impl Future<Output = ()>) -> Option<()> {
     tokio::select! {
-        biased; // A second signal has priority over the graceful shutdown.
+        biased; // A second shutdown signal aborts the graceful shutdown.
         () = wait_for_shutdown_request(signals, None) => None,
         () = future => Some(()),
     }

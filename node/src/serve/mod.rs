@@ -89,7 +89,8 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let parent = args.until_stdin_ends.then(parent_watch::watch).transpose();
     let parent = parent.context("cannot watch standard input")?;
     let result = runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level));
-    // Any remaining blocking tasks were already canceled, so do not wait for them.
+    // Stop the Tokio runtime without waiting for its remaining blocking tasks, because their work
+    // has already been canceled.
     runtime.shutdown_background();
     match result {
         Ok(lifecycle::ExitAction::Exit) => Ok(()),

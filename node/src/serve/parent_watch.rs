@@ -13,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) fn watch() -> io::Result<CancellationToken> {
     let closed = CancellationToken::new();
     let token = closed.clone();
-    // Use a detached thread, because a blocking read cannot be canceled.
+    // Read standard input on its own thread, and never wait for that thread to finish, because a
+    // blocking read cannot be canceled.
     std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         let mut buffer = [0; 64];
         let mut input = io::stdin().lock();

@@ -1,7 +1,9 @@
-//! Fits the client limits to the file descriptors and memory available to the process.
+//! Reduces the limits on client connections and client memory to what the process's file descriptor
+//! limit and memory allow.
 //!
-//! The node's own file descriptors are reserved first, so clients can never prevent it from
-//! creating a log segment. Memory is divided in the same way.
+//! The file descriptors that the node needs for itself are reserved first. Client connections can
+//! therefore never prevent the node from creating a Raft log file. Memory is reserved for the node
+//! in the same way.
 
 use std::{fs, path::Path};
 
@@ -15,15 +17,16 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// File descriptors reserved for standard streams, the runtime, signals, the lock file, certificate
-/// reloads and directory scans.
+/// Number of file descriptors reserved for the basic needs of the process: standard streams, the
+/// Tokio runtime, signals, the lock file, certificate reloads and directory scans.
 const BASE_DESCRIPTORS: u64 = 32;
 /// Minimum number of client connections that a node must be able to accept.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
 /// Memory used by an idle connection: typically 10 KiB plus a partial TLS record.
 const CONNECTION_BYTES: u64 = 16 << 10;
-/// Client buffers and idle connections may each use 25% of memory. The rest is for log tails, state
-/// and replication.
+/// The available memory is divided by this number to get two limits: 25% for client buffers, and
+/// 25% for idle connections. The rest is for recent Raft log entries, application state and
+/// replication.
 const CLIENT_MEMORY_DIVISOR: u64 = 4;
 /// Minimum client memory budget. With less, the node would reject every request as overloaded.
 const MIN_CLIENT_MEMORY_BYTES: u64 = server::MIN_MEMORY_BYTES as u64;
@@ -74,7 +77,7 @@ pub(crate) fn max_client_connections(config: &Config) -> Result<u64, ExitError> 
 /// Raises the soft file descriptor limit to the hard limit, and returns the resulting limit.
 fn raise_descriptor_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // `None` means unlimited.
+    // A resource limit of `None` means unlimited, so return `u64::MAX` for it.
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => maximum.unwrap_or(u64::MAX),
         Err(_) => current.unwrap_or(u64::MAX),
@@ -84,7 +87,7 @@ fn raise_descriptor_limit() -> u64 {
 /// Returns the maximum number of file descriptors that the node needs apart from client
 /// connections.
 fn reserved_descriptors(config: &Config) -> u64 {
-    // Add one for the metadata group.
+    // There is one Raft group per shard, and one more for the cluster's metadata.
     let groups = usize::from(config.cluster.shards) + 1;
     let storage = heliograph_storage::max_file_descriptors(groups);
     let peers = transport::quic::max_file_descriptors(config.cluster.members.len());
@@ -94,7 +97,8 @@ fn reserved_descriptors(config: &Config) -> u64 {
 
 /// Returns the number of client connections that fit within the file descriptor limit.
 fn connection_capacity(limit: u64, required: u64) -> Result<u64, TooFewDescriptors> {
-    // Keep headroom for file descriptors whose number grows with the cluster's size and load.
+    // Reserve another 1/32 of the limit, because the node needs more file descriptors for itself as
+    // the cluster's size and load grow.
     let headroom = limit / 32;
     let required = required.saturating_add(headroom);
     match limit.checked_sub(required) {
@@ -139,7 +143,8 @@ fn cgroup_memory_limit(cgroups: &str, read: impl Fn(&Path) -> Option<String>) ->
         let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
         cgroups.filter_map(|group| read(&root.join(group).join(file))).collect()
     });
-    // The value "max" means unlimited and is skipped because it does not parse.
+    // A cgroup without a memory limit has the value "max". That value does not parse as a number,
+    // so it is skipped.
     limits.filter_map(|text| text.trim().parse().ok()).min()
 }
 

@@ -11,9 +11,11 @@ use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// The time that a caller waits for its line. Peers suspect a node that is silent for 1.5 s.
+/// Maximum time that a thread waits for its log line to be written. It must be short, because other
+/// nodes suspect that a node has failed if it sends nothing for 1.5 s.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Lines that are kept while the output is blocked, about 1 MB. Further lines are dropped.
+/// Maximum number of log lines that are queued while standard error is blocked, about 1 MB in
+/// total. Further lines are dropped.
 const MAX_QUEUED_LINES: usize = 4096;
 
 #[derive(Default)]
@@ -25,7 +27,8 @@ struct State {
     is_blocked: bool,
 }
 
-/// The queue between the threads that log and the thread that writes.
+/// A queue of log lines. Any thread can add lines, and one dedicated thread writes them to the
+/// output.
 #[derive(Default)]
 pub(super) struct LogWriter {
     state: Mutex<State>,
@@ -52,7 +55,9 @@ impl LogWriter {
                 state.written += 1;
                 self.line_written.notify_all();
             } else if state.dropped > 0 {
-                // The flag keeps this thread from waiting for itself.
+                // The warning below goes through this same queue. Set `is_blocked` so that logging
+                // it returns immediately. Otherwise this thread would wait for a line that only it
+                // can write.
                 state.is_blocked = true;
                 let lines = std::mem::take(&mut state.dropped);
                 MutexGuard::unlocked(&mut state, || {
@@ -99,7 +104,8 @@ mod tests {
     fn blocked_output_keeps_oldest_lines_without_blocking_callers() {
         let (reader, pipe) = io::pipe().unwrap();
         let writer = LogWriter::spawn(pipe);
-        // This is far more than the pipe holds, and nothing reads the pipe yet.
+        // Write far more log data than the pipe can hold, while nothing reads the pipe. The writes
+        // must not block, and some lines must be dropped.
         for number in 0..2 * MAX_QUEUED_LINES {
             (&*writer).write_all(format!("{number:01000}\n").as_bytes()).unwrap();
         }

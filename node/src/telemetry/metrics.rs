@@ -44,8 +44,8 @@ const METRICS: MetricSet = MetricSet {
     labels: &[
         (BUILD_INFO, "version", &[env!("CARGO_PKG_VERSION")]),
         (CONFIG_DRIFT, "key", crate::config::drift::BOOTSTRAP_KEYS),
-        // Do not initialize these series, because 0 would look like a certificate that expired in
-        // 1970.
+        // List no label values for the certificate expiry gauge, so that it is not initialized
+        // to 0. A value of 0 would look like a certificate that expired in 1970.
         (CERTIFICATE_EXPIRY_TIME, "certificate", &[]),
     ],
 };

@@ -18,8 +18,8 @@ use crate::{
     frontends::LONG_DURATION_HISTOGRAMS,
 };
 
-/// Interval at which histogram samples are aggregated, so that they do not accumulate if metrics
-/// are never scraped.
+/// Interval at which the metrics recorder aggregates histogram samples. Without this, the samples
+/// would fill memory if Prometheus never reads the metrics.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Histogram buckets for durations in seconds, from a sync on fast flash (0.1 ms) to the longest
 /// timeout.
@@ -56,7 +56,8 @@ impl LogLevelHandle {
     pub(crate) fn set(&self, config: &LogSection) {
         let filter = parse_log_filter(&config.level)
             .expect("the configuration was validated when it was loaded");
-        // Reloading fails only if the subscriber was dropped, which happens at process exit.
+        // Ignore an error from replacing the log filter. It occurs only if the tracing subscriber
+        // was dropped, which happens when the process exits.
         let _ = self.0.reload(filter);
     }
 }
@@ -86,22 +87,23 @@ pub(crate) fn init_metrics() -> Result<PrometheusHandle, BuildError> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &DURATION_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &SIZE_BUCKETS)?;
     for name in LONG_DURATION_HISTOGRAMS {
-        // A full-name match takes precedence over a suffix match.
+        // These histograms get the buckets for long durations, because a rule for a metric's full
+        // name overrides the rule for the `_seconds` suffix.
         builder = builder
             .set_buckets_for_metric(Matcher::Full((*name).to_owned()), &LONG_DURATION_BUCKETS)?;
     }
     builder.install_recorder()
 }
 
-/// Periodically collects process metrics and runs the recorder's upkeep, until `shutdown` is
-/// canceled.
+/// Periodically updates the process metrics, such as CPU and memory usage, and lets `recorder`
+/// aggregate its histogram samples. Runs until `shutdown` is canceled.
 pub(crate) async fn run_metrics_upkeep(recorder: PrometheusHandle, shutdown: CancellationToken) {
     let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let process = metrics_process::Collector::default();
     loop {
         tokio::select! {
-            biased; // Skip the upkeep during shutdown.
+            biased; // Check for shutdown before updating the metrics.
             () = shutdown.cancelled() => return,
             _ = ticks.tick() => {
                 process.collect();

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::TracesSection, telemetry::metrics};
 
-/// Log target under which each span is logged at debug level.
+/// The `tracing` target for the debug log line that is written for each span of a message trace.
 const LOG_TARGET: &str = "heliograph::traces";
 /// Maximum number of spans queued for export, about 10 MB. Further spans are dropped and counted.
 const MAX_QUEUED_SPANS: usize = 16 * 1024;
@@ -85,17 +85,18 @@ impl TraceSink for OtlpSink {
     }
 }
 
-/// Converts a span to the OpenTelemetry format.
+/// Converts one span of a message's trace to the OpenTelemetry format.
 ///
-/// The span of a message's acceptance is the parent of all its other spans. Its id is derived from
-/// the trace id, so every node can refer to it.
+/// The span in which the cluster accepted the message is the parent of all other spans in the
+/// trace. The id of that parent span is derived from the trace id, so every node can compute it.
 fn to_span_data(trace: TraceId, node: u16, span: Span) -> SpanData {
     let mut root_id = [0; 8];
     root_id.copy_from_slice(&trace.to_bytes()[8..]);
     let (root_id, no_parent) = (SpanId::from_bytes(root_id), SpanId::INVALID);
     let is_failed = span.attributes.iter().any(|(name, _)| *name == "error");
     let (id, parent) = match span.stage {
-        // A failed acceptance may be retried, so only a successful one gets the root span id.
+        // A trace must have only one root span. A failed attempt to accept the message may be
+        // retried, so only the successful attempt becomes the root.
         TraceStage::Accept if !is_failed => (root_id, no_parent),
         _ => (RandomIdGenerator::default().new_span_id(), root_id),
     };
@@ -161,8 +162,8 @@ async fn run_exporter(
     }
 }
 
-/// Waits for spans and fills `batch` for up to `BATCH_DELAY`. During shutdown, takes only the spans
-/// already queued.
+/// Waits for the first trace span, and then adds further spans to `batch` until it is full or
+/// `BATCH_DELAY` has passed. During shutdown, adds only the spans that are already queued.
 async fn collect_batch(
     spans: &mut mpsc::Receiver<SpanData>,
     batch: &mut Vec<SpanData>,
@@ -180,7 +181,7 @@ async fn collect_batch(
         }
     };
     tokio::select! {
-        biased; // Do not wait for more spans during shutdown.
+        biased; // During shutdown, stop waiting for new trace spans.
         () = shutdown.cancelled() => {}
         () = fill => return,
     }

@@ -16,7 +16,7 @@ const CA_PATH: &str = "/admin/v1/authority";
 pub struct AuditEntry {
     /// The time of the request, in Unix seconds.
     pub time: u64,
-    /// A short name of the requested action.
+    /// A short name for the action that the operator requested through the admin API.
     pub action: String,
     /// The node that the request applied to, if any.
     pub node: Option<NodeNumber>,
@@ -64,7 +64,8 @@ impl AdminClient {
         parse(&response).map(|CaStatus { is_stored }| is_stored)
     }
 
-    /// Records a completed backup. The cluster then expects further backups.
+    /// Tells the cluster that a backup has completed. From then on, the cluster reports when the
+    /// next backup is overdue.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.

@@ -53,14 +53,14 @@ pub struct GatewayInfo {
     pub is_paused: bool,
 }
 
-/// A plan order that is unsettled or overpaid.
+/// A web user's order for a subscription plan, for which the payment is incomplete or too high.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderInfo {
     /// The order id, which also appears on the invoice.
     pub order_id: String,
     /// The id of the invoice on the billing server, if any.
     pub invoice_id: Option<String>,
-    /// The name of the ordered plan.
+    /// The name of the subscription plan that the customer ordered.
     pub plan: String,
     /// Number of months ordered.
     pub months: u32,
@@ -68,7 +68,8 @@ pub struct OrderInfo {
     pub amount: String,
     /// The currency of the price.
     pub currency: String,
-    /// The order state: `open`, `odd` (needs manual review) or `paid` (listed only if overpaid).
+    /// The payment state of the order: `open` (not paid yet), `odd` (an operator must review the
+    /// payment) or `paid`. A paid order is listed only if the customer paid too much.
     pub state: String,
     /// Whether the customer paid more than the price.
     pub is_overpaid: bool,
@@ -82,13 +83,14 @@ pub struct OrderInfo {
 pub struct WebhookInfo {
     /// The webhook id.
     pub webhook_id: String,
-    /// The account that owns the webhook.
+    /// The id of the web user's account that owns the webhook.
     pub account: String,
     /// The host of the webhook URL.
     pub host: Option<String>,
-    /// Number of failed attempts to deliver the next event.
+    /// Number of times that sending the oldest undelivered event to the webhook has failed.
     pub failures: u32,
-    /// The time of the next attempt in Unix seconds, or `None` if delivery has stopped.
+    /// The time of the next attempt to call the webhook, in Unix seconds. `None` if the server has
+    /// stopped trying.
     pub next: Option<u64>,
 }
 
@@ -119,29 +121,31 @@ pub struct MeshMessageInfo {
     pub message_id: String,
     /// The radio's node id.
     pub node_id: String,
-    /// The current delivery state.
+    /// How far the delivery of the message has progressed, such as `DELIVERED`.
     pub state: String,
-    /// The history of delivery states.
+    /// The delivery states that the message has been in, each with its time.
     pub states: Vec<MeshStateChange>,
     /// The reason for the failure, if delivery failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Whether the message is delayed because no gateway is available.
+    /// Whether the message is delayed because no gateway radio is available to transmit it.
     pub is_late: bool,
-    /// The first gateway that took the message. After delivery, the gateway that received the
-    /// radio's acknowledgment.
+    /// The Meshtastic id of the first gateway radio that took the message for transmission. After
+    /// delivery, the id of the gateway radio that received the recipient's acknowledgment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_node_id: Option<String>,
 }
 
-/// A change in a message's delivery state.
+/// One step in the delivery of a Meshtastic message: the new delivery state, its time and who
+/// reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStateChange {
-    /// The name of the new state.
+    /// The name of the delivery state that the message entered, such as `DELIVERED`.
     pub state: String,
     /// The time of the change, in Unix milliseconds.
     pub at: u64,
-    /// The source that reported the change: `relay`, `gateway` or `radio`.
+    /// Who reported the message's new delivery state: `relay` (this server), `gateway` (a gateway
+    /// radio) or `radio` (the other radio).
     pub evidence: String,
 }
 
@@ -175,7 +179,7 @@ impl AdminClient {
         parse::<GrantResponse>(&response).map(|grant| grant.until)
     }
 
-    /// Lists orders that are unsettled or overpaid.
+    /// Lists the orders for subscription plans whose payment is incomplete or too high.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with

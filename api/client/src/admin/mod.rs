@@ -21,9 +21,11 @@ use serde_json::{Value, json};
 
 use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
 
-/// Extra timeout for a ban, which must delete the device's messages.
+/// Time added to the normal request timeout when banning a device, because the server must delete
+/// the device's messages.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Extra timeout for a group leader to write a snapshot. The server times out slightly earlier.
+/// Time added to the normal request timeout when a Raft leader must write a snapshot. The server's
+/// own timeout is slightly shorter.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client for the admin API of one node.
@@ -32,11 +34,12 @@ pub struct AdminClient {
     pub(crate) client: Client,
 }
 
-/// The result of a [`NodeChange`] request.
+/// The response to a [`NodeChange`] request, which invites, replaces, drains, undrains or removes a
+/// node.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 pub struct NodeChangeOutcome {
-    /// `"done"` if the change is complete, or `"begun"` if it continues in the background. The
-    /// cluster status shows its progress.
+    /// `"done"` if the requested change to the node is complete, or `"begun"` if the change
+    /// continues in the background. The cluster status shows the progress of the change.
     pub outcome: String,
     /// The single-use join token for the node. Returned only once.
     pub token: Option<String>,
@@ -92,16 +95,16 @@ pub struct TakeoverRequest {
 /// Information about a registered device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminDeviceInfo {
-    /// The device id. Included only on request.
+    /// The device id. `None` unless the admin request asked for device ids.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
-    /// A stable pseudonym that does not reveal the device id.
+    /// A name for the device that always stays the same, but does not reveal the device id.
     pub pseudonym: String,
     /// The registration time, in Unix seconds.
     pub registered: u64,
     /// Number of API keys that the device has.
     pub api_keys: u32,
-    /// Whether none of the device's API keys has been used yet.
+    /// `true` if the device has never used any of its API keys.
     pub unused: bool,
     /// Whether the device is banned.
     pub banned: bool,
@@ -144,7 +147,7 @@ pub struct BanOutcome {
     /// Number of deleted messages that the device had sent.
     #[serde(rename = "dropped")]
     pub messages: u64,
-    /// Number of deleted files.
+    /// Number of files that the banned device had uploaded and that were deleted.
     #[serde(rename = "dropped_files", default)]
     pub files: u64,
 }
@@ -196,7 +199,8 @@ pub enum NodeChange {
     Replace,
     /// Moves all leaderships off the node. The node keeps its replicas.
     Drain {
-        /// The condition that ends the drain.
+        /// When the node returns to service: after its next restart, or only after an operator
+        /// requests it.
         until: DrainUntil,
     },
     /// Returns a drained node to normal service.
@@ -231,7 +235,8 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
-    /// Lists work that needs an operator's decision, such as dead-lettered entity messages.
+    /// Lists problems that need an operator's decision. One example is a dead letter: an internal
+    /// message between stored objects, such as accounts and orders, that keeps failing.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -240,8 +245,9 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
-    /// Retries or drops a dead letter, or all dead letters if `message` is `None`. Returns the
-    /// number affected.
+    /// Retries or drops the dead letter `message`, or all dead letters if `message` is `None`. A
+    /// dead letter is an internal message that keeps failing. Returns the number of dead letters
+    /// that were retried or dropped.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -265,7 +271,9 @@ impl AdminClient {
         parse(&response).map(|CountResponse { count }| count)
     }
 
-    /// Accepts the loss of a batch of blobs of which no replica has a copy. Returns their number.
+    /// Tells the cluster to stop trying to repair blobs (large messages and files) that every
+    /// replica has lost. One call handles one batch of blobs, and returns the number of blobs in
+    /// the batch.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the node or a replica is unreachable. A retry is safe.
@@ -280,7 +288,9 @@ impl AdminClient {
         parse(&response).map(|CountResponse { count }| count)
     }
 
-    /// Replays or discards the copies that a node has saved of its diverged replicas.
+    /// Recovers the messages from the replica copies that `node` has saved, or deletes those
+    /// copies. A node saves a copy of a replica when the replica's data has diverged from the
+    /// majority of its Raft group.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if a node is unreachable or rejects the request. The call is safe
@@ -299,8 +309,8 @@ impl AdminClient {
         )
     }
 
-    /// Starts a snapshot on the leader of every group, beginning with the metadata group. Together
-    /// the snapshots form one consistent backup.
+    /// Asks the leader of every Raft group to write a snapshot. The metadata group, which stores
+    /// the node list and the settings, is first. Together the snapshots form one consistent backup.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -309,7 +319,7 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::POST, path, None, SNAPSHOT_TIMEOUT).await?)
     }
 
-    /// Waits until a pending backup snapshot is written.
+    /// Waits until a Raft leader has finished writing a snapshot that `start_backup` requested.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -513,8 +523,9 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Confirms or resets the cluster's date after a jump of the wall clock. Returns the number of
-    /// shards whose date changed.
+    /// Sets the date that each shard uses for expiring data to the wall clock time. Shards do not
+    /// follow a large jump of the wall clock by themselves. `action` selects whether dates move
+    /// forward or back. Returns the number of shards whose date changed.
     ///
     /// # Errors
     /// Fails if the nodes' clocks disagree, a shard has no leader, or an upgrade is unfinished. The

@@ -16,9 +16,9 @@ pub struct BlocklistEntry {
     pub key: String,
     /// The reason given by the operator.
     pub reason: String,
-    /// The time the item was hidden, in Unix seconds.
+    /// The time at which an operator hid the Mosaic user, record or blob, in Unix seconds.
     pub since: u64,
-    /// Whether the stored data was also permanently deleted.
+    /// Whether the Mosaic data was permanently deleted in addition to being hidden.
     pub removed: bool,
 }
 
@@ -36,7 +36,8 @@ pub struct MosaicUser {
 /// One page of Mosaic users.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUserPage {
-    /// The user policy: `added` serves only listed users, and `everybody` ignores the list.
+    /// Which users the Mosaic server hosts: `added` means only the users that an operator has
+    /// added, and `everybody` means all users.
     pub serves: String,
     /// The users on this page.
     pub users: Vec<MosaicUser>,
@@ -44,7 +45,8 @@ pub struct MosaicUserPage {
     pub next: Option<String>,
 }
 
-/// A moderator's action, as recorded in the moderation log.
+/// One entry of the Mosaic moderation log, which records each time an operator hides, removes,
+/// shows, approves or declines content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModerationLogEntry {
     /// The entry's sequence number, starting at 1.
@@ -53,7 +55,8 @@ pub struct ModerationLogEntry {
     pub time: u64,
     /// The action: `hidden`, `removed`, `shown`, `approved` or `declined`.
     pub action: String,
-    /// The affected item, in the format of [`BlocklistEntry::key`].
+    /// The Mosaic user, record or blob that the moderator acted on, in the format of
+    /// [`BlocklistEntry::key`].
     pub key: String,
     /// The reason given by the moderator. May be empty.
     pub reason: String,
@@ -66,28 +69,32 @@ pub struct UnapprovedRecord {
     pub id: String,
     /// The author's public key (`mopub0…`).
     pub author: String,
-    /// The time the record began waiting, in Unix seconds.
+    /// The time since which the Mosaic record has been waiting for a moderator's approval, in Unix
+    /// seconds.
     pub since: u64,
     /// The payload size in bytes.
     pub bytes: usize,
-    /// The beginning of the payload, if the payload is text.
+    /// The beginning of the Mosaic record's payload, or `None` if the payload is not text.
     pub text: Option<String>,
 }
 
-/// The conditions that select stored Mosaic data. An item must meet all of them.
+/// A filter for stored Mosaic records and blobs. A record or blob is selected only if it matches
+/// every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MosaicSelector {
     /// The author or uploader: a public key (`mopub0…`), or `anonymous`.
     pub key: Option<String>,
-    /// `blob`, `author-only`, or a record kind as 16 hexadecimal digits.
+    /// The type of data to select: `blob` (binary data), `author-only` (records that only their
+    /// author may read), or a Mosaic record kind as 16 hexadecimal digits.
     pub kind: Option<String>,
-    /// The minimum time since the server received the item.
+    /// Selects only records and blobs that the server received at least this long ago.
     pub older_than: Option<Duration>,
 }
 
 impl MosaicSelector {
     fn to_query(&self, cursor: Option<&str>) -> String {
-        // Rounding up never selects an item that is too young.
+        // Round the minimum age up to whole seconds. Rounding down could select data that is newer
+        // than the caller asked for.
         let seconds = self.older_than.map(|age| age.as_millis().div_ceil(1000).to_string());
         let fields = [
             ("key", self.key.as_deref()),
@@ -107,18 +114,22 @@ impl MosaicSelector {
 pub struct MosaicUsage {
     /// A public key (`mopub0…`), or `anonymous`.
     pub key: String,
-    /// `blob`, or a record kind as 16 hexadecimal digits.
+    /// The type of the counted data: `blob` (binary data), or a Mosaic record kind as 16
+    /// hexadecimal digits.
     pub kind: String,
-    /// The number of records or blobs.
+    /// The number of stored Mosaic records or blobs that have this key and kind.
     pub items: u64,
-    /// Their total size on one replica, without indexes.
+    /// The total size in bytes of the counted Mosaic records or blobs on one replica, without
+    /// indexes.
     pub bytes: u64,
 }
 
-/// One page of a scan of stored Mosaic data. A key and kind may appear on several pages.
+/// One page of a report on how much Mosaic data is stored, by public key and kind of data. The same
+/// pair of key and kind may appear on several pages.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUsagePage {
-    /// The selected data on this page. It may be empty although more pages follow.
+    /// The amounts of matching Mosaic data on this page, by public key and kind. The list may be
+    /// empty even if more pages follow.
     pub usage: Vec<MosaicUsage>,
     /// The cursor of the next page, or `None` after the last page.
     pub next: Option<String>,
@@ -139,7 +150,8 @@ struct Blocklist {
     hidden: Vec<BlocklistEntry>,
 }
 
-/// Extra timeout for requests that may delete all records of a user.
+/// Time added to the normal request timeout for requests that may delete all Mosaic records of a
+/// user.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AdminClient {
@@ -157,7 +169,8 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::GET, &path, None, REMOVE_TIMEOUT).await?)
     }
 
-    /// Removes one page of the selected Mosaic data, and returns it. A dry run removes nothing.
+    /// Removes one page of the Mosaic records and blobs that match `selector`, and returns how much
+    /// was removed. With `dry_run`, only reports what would be removed.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the node is unreachable or rejects the selector. Part of the
@@ -290,7 +303,8 @@ impl AdminClient {
     }
 }
 
-/// Returns the URL path of a blocklist entry. Keys are alphanumeric and need no escaping.
+/// Returns the admin API path for the hidden Mosaic user, record or blob that `key` identifies.
+/// Such keys are alphanumeric, so they need no URL escaping.
 fn path(key: &str) -> String {
     format!("/admin/v1/mosaic/hidden/{key}")
 }

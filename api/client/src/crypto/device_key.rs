@@ -83,7 +83,8 @@ impl DeviceKey {
         self.0.verifying_key().to_bytes()
     }
 
-    /// Returns the secret from which the device's encryption key is derived.
+    /// Returns the secret signing key as bytes. The device's encryption key pair is derived from
+    /// these bytes.
     pub(crate) fn encryption_secret(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }

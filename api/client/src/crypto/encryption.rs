@@ -33,11 +33,12 @@ use crate::{Contact, DeviceKey};
 
 type X25519Kem = X25519HkdfSha256;
 
-/// HPKE `info` string for messages.
+/// The context string (`info` in HPKE, RFC 9180) for encrypting messages.
 const INFO: &[u8] = b"heliograph 1";
-/// HPKE `info` string for files.
+/// The context string (`info` in HPKE, RFC 9180) for encrypting files.
 const FILE_INFO: &[u8] = b"heliograph file 1";
-/// HPKE `info` string for registration challenges.
+/// The context string (`info` in HPKE, RFC 9180) for the encrypted challenge that a gateway sends
+/// to a device during registration.
 const CHALLENGE_INFO: &[u8] = b"heliograph challenge 1";
 /// Length of an X25519 key, in bytes.
 const KEY_BYTES: usize = 32;
@@ -61,7 +62,7 @@ pub struct DeviceEncryptionKey {
     device: DeviceId,
     private: <X25519Kem as Kem>::PrivateKey,
     public: <X25519Kem as Kem>::PublicKey,
-    /// Secret used to derive the ephemeral key of each message.
+    /// The secret from which the single-use (ephemeral) key for encrypting each message is derived.
     seed_key: Zeroizing<[u8; 32]>,
 }
 
@@ -388,7 +389,8 @@ mod tests {
 
     #[test]
     fn derived_public_key_is_stable() {
-        // Contacts that were already shared must stay valid, so the derived key must never change.
+        // Users have already shared their public encryption keys as contacts. A device key must
+        // therefore derive the same public encryption key in every release.
         let key = key("bob", 2).contact().key;
         assert_eq!(
             hex::encode(key),
@@ -427,7 +429,8 @@ mod tests {
             let plaintext: Vec<u8> = (0..length).map(|position| position as u8).collect();
             let encrypted = encrypted(&plaintext);
             assert_eq!(decrypted(&encrypted).unwrap(), plaintext, "{length} bytes");
-            // Also truncate the file exactly at a chunk boundary.
+            // Remove different numbers of bytes from the end of the encrypted file, and check that
+            // decryption fails. For some lengths, the file then ends exactly between two chunks.
             for cut in [1, TAG_BYTES, encrypted.len() - 40, CHUNK_BYTES + TAG_BYTES] {
                 let end = encrypted.len().saturating_sub(cut);
                 assert!(decrypted(&encrypted[..end]).is_err(), "{length} bytes without {cut}");
@@ -441,7 +444,8 @@ mod tests {
 
     #[test]
     fn file_with_replaced_sender_id_fails_to_decrypt() {
-        // An attacker gave Bob a contact that has the attacker's id and Alice's key.
+        // An attacker gave Bob a contact that has the attacker's id and Alice's key. The attacker
+        // then puts that id into a file from Alice. Bob's decryption must fail.
         let (mut alice, encrypted) = (key("alice", 1).contact(), encrypted(b"by alice"));
         alice.device = DeviceId::new("mallo").unwrap();
         let renamed = [&encrypted[..7], b"mallo", &encrypted[12..]].concat();

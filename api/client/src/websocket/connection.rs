@@ -48,13 +48,16 @@ pub(crate) struct Connection {
     pub(crate) read_buf: Bytes,
     /// Frames to send before any others.
     pub(crate) initial_frames: Vec<Vec<u8>>,
-    /// The kind of credential that this connection presents.
+    /// Whether this connection authenticates with the API key or with a single-use ticket from the
+    /// previous node.
     pub(crate) auth_method: AuthMethod,
-    /// Receives the authentication result. `None` for a resumed connection.
+    /// The channel that reports the authentication result to the caller of `connect`. `None` if
+    /// this connection was opened by an automatic reconnect.
     pub(crate) auth_responder: Option<AuthResponder>,
 }
 
-/// The URL and ticket for resuming the session on another node.
+/// The information that a node sends before it shuts down, so that the client can continue its
+/// session elsewhere: the URL of another node, and a single-use credential (ticket) for that node.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ResumeHint {
     pub(crate) url: String,
@@ -82,7 +85,8 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
     let lost = |_: hyper::Error| ClientError::ConnectionLost;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    // The task finishes when the upgrade completes or is rejected.
+    // Drive the HTTP connection in a background task. The task finishes when the WebSocket upgrade
+    // completes or is rejected.
     tokio::spawn(connection.with_upgrades().map(drop));
     let mut nonce = [0; 16];
     getrandom::fill(&mut nonce).expect("the OS random number generator is available");
@@ -119,10 +123,11 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
 
 #[derive(Default)]
 struct PingState {
-    /// Payload of the newest unanswered Ping. One Pong also covers all earlier Pings.
+    /// The payload of the newest WebSocket Ping that has not been answered yet. One Pong for this
+    /// Ping also answers all earlier Pings.
     latest: Mutex<Option<Vec<u8>>>,
     received: Notify,
-    /// Canceled when the reader stops, so that the writer sends a Close frame.
+    /// Canceled when the WebSocket's read loop stops. The write loop then sends a Close frame.
     reader_done: CancellationToken,
 }
 
@@ -171,13 +176,15 @@ async fn write_loop(
     }
     let closed_by_app = loop {
         if writer.write_all(&out).await.is_err() || writer.flush().await.is_err() {
-            // The reader reports why the connection closed.
+            // The write failed, so the connection is closed. Return without an error, because the
+            // read loop reports the reason.
             return false;
         }
         out.clear();
         let mask = (entropy.next_u64() as u32).to_be_bytes();
         tokio::select! {
-            // Pongs have priority over messages because the gateway disconnects if a Pong is late.
+            // Send a pending Pong before any queued message, because the gateway closes the
+            // connection if a Pong is late.
             biased;
             () = pings.reader_done.cancelled() => break false,
             () = pings.received.notified() => {
@@ -194,7 +201,8 @@ async fn write_loop(
     };
     let mask = (entropy.next_u64() as u32).to_be_bytes();
     codec::write_close(&mut out, 1000, "", Some(mask));
-    // Write errors do not matter because the connection is closing anyway.
+    // Send the Close frame and shut down the socket. Ignore errors, because the connection is
+    // closing anyway.
     let _ = timeout(CLOSE_TIMEOUT, writer.write_all(&out)).await;
     let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
     closed_by_app
@@ -209,7 +217,8 @@ struct Reader<'a> {
     auth: AuthState,
 }
 
-/// The authentication state and resume hint of a connection.
+/// The progress of a connection's authentication, and the information for reconnecting to another
+/// node if the gateway has sent it.
 struct AuthState {
     auth_responder: Option<AuthResponder>,
     is_authenticated: bool,
@@ -234,8 +243,8 @@ impl Reader<'_> {
         let code = loop {
             let (events, closed) = self.decode(&mut buffer[..bytes]);
             for event in events {
-                // If the application dropped the event stream, keep reading so that pending sends
-                // complete.
+                // Sending the event fails if the application has dropped the event stream. Keep
+                // reading anyway, so that messages being sent still get their responses.
                 let _ = self.events.send(event).await;
             }
             if let Some(code) = closed {
@@ -251,7 +260,8 @@ impl Reader<'_> {
         code
     }
 
-    /// Decodes the events in `input`. Also returns the close code if the connection must close.
+    /// Decodes the WebSocket frames in `input` into client events. The second result is `Some` if
+    /// the connection must close, and holds the gateway's close code if there is one.
     fn decode(&mut self, input: &mut [u8]) -> (Vec<ClientEvent>, Option<Option<u16>>) {
         let Self { decoder, shared, pings, auth, .. } = self;
         let mut events = Vec::new();
@@ -283,7 +293,8 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
         let id = frame["message_id"].as_str().unwrap_or_default();
         let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
         match pending {
-            // The caller may have timed out and dropped the receiver.
+            // Pass the result to the caller of `send`. Ignore a failure, because that caller may
+            // have timed out and stopped waiting.
             Some(pending) => pending.responder.send(result).map_or((), drop),
             None => return Some(result),
         }
@@ -311,7 +322,8 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
                 if frame["resumed"] == true { AuthMethod::Ticket } else { AuthMethod::ApiKey };
             auth.is_authenticated = true;
             match auth.auth_responder.take() {
-                // The caller may have timed out and dropped the receiver.
+                // Report success to the caller of `connect`. Ignore a failure, because that caller
+                // may have timed out and stopped waiting.
                 Some(responder) => responder.send(Ok(())).map_or(None, |()| None),
                 None => Some(ClientEvent::Resumed(auth_method)),
             }

@@ -13,20 +13,22 @@ pub enum ClientEvent {
     Message(ReceivedMessage),
     /// A complete `audio_stream` or `video_signal` frame.
     Ephemeral(Value),
-    /// A range of sequence numbers that will never be delivered.
+    /// The messages in a range of sequence numbers will never be delivered, because they expired or
+    /// were canceled.
     Skipped {
-        /// The priority that the sequence numbers belong to.
+        /// The priority of the skipped messages. Each priority has its own sequence numbers.
         priority: Priority,
-        /// The first skipped sequence number.
+        /// The sequence number of the first message that will not be delivered.
         from: u64,
-        /// The last skipped sequence number.
+        /// The sequence number of the last message that will not be delivered.
         to: u64,
-        /// The reason for the gap: `expired` or `cancelled`.
+        /// The reason why the messages will not be delivered: `expired` or `cancelled`.
         reason: String,
     },
-    /// The given device is not connected to receive ephemeral frames.
+    /// An audio or video frame could not be forwarded, because the given recipient device is not
+    /// connected.
     Unavailable(DeviceId),
-    /// An error that does not belong to any pending send.
+    /// The gateway reported an error that is not the response to any `send` call in progress.
     Rejected(ApiError),
     /// The client reconnected after its node shut down. No messages were lost or duplicated.
     Resumed(AuthMethod),
@@ -37,7 +39,8 @@ pub enum ClientEvent {
 /// The credential that authenticated a resumed connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// A resume ticket issued by the previous node.
+    /// A single-use credential that the previous node gave to the client before that node shut
+    /// down.
     Ticket,
     /// The device's API key.
     ApiKey,

@@ -37,9 +37,9 @@ const EVENT_QUEUE_CAPACITY: usize = 1_024;
 /// The type of an ephemeral frame, which is forwarded but never stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EphemeralKind {
-    /// An `audio_stream` frame.
+    /// An `audio_stream` WebSocket frame, which carries live audio to another device.
     Audio,
-    /// A `video_signal` frame.
+    /// A `video_signal` WebSocket frame, which carries signaling data for a video call.
     Video,
 }
 
@@ -97,7 +97,8 @@ impl MessageSender {
         result
     }
 
-    /// Sends an ephemeral frame with the given fields. Delivery is not confirmed.
+    /// Sends an audio or video frame with the given fields to `recipient`. The gateway forwards the
+    /// frame without storing it, and does not confirm its delivery.
     ///
     /// # Errors
     /// Returns [`ClientError::ConnectionLost`] if the connection is closed.

@@ -36,7 +36,8 @@ pub(crate) struct Reconnector {
 
 impl Drop for Reconnector {
     fn drop(&mut self) {
-        // Dropping the responders fails all pending sends.
+        // Drop the response channel of every message that is still being sent, so that each waiting
+        // `send` call returns an error.
         *self.shared.pending.lock() = None;
     }
 }
@@ -70,14 +71,16 @@ impl Reconnector {
             }
         };
         *self.shared.pending.lock() = None;
-        // The application may have dropped the event stream.
+        // Report that the session has closed. Ignore a failure, because the application may have
+        // dropped the event stream.
         let _ = self.events.send(ClientEvent::Closed(code)).await;
     }
 
-    /// Opens the next connection. Tries the resume hint first, then the original endpoint with the
-    /// API key.
+    /// Opens a new connection after a node has shut down. First tries the URL and single-use ticket
+    /// that the node provided. Then tries the configured endpoint with the API key.
     async fn reconnect(&self, retry: &mut RetryState) -> Option<Connection> {
-        // A resume ticket is valid for only one attempt.
+        // The ticket from the previous node can authenticate only one connection attempt, so remove
+        // it from `retry` when using it.
         if let Some(hint) = retry.hint.take()
             && let Some(uri) = self.redirect_uri(&hint.url)
             && let Ok(Ok(dialed)) =
@@ -89,7 +92,8 @@ impl Reconnector {
                 json!({ "ticket": hint.ticket }),
             ));
         }
-        // Send the API key only to the endpoint that the application configured.
+        // The API key is secret. Send it only to the endpoint that the application configured, and
+        // never to a URL that a node provided.
         let uri = self.client.endpoint.join("/ws");
         let key = self.client.key.as_ref()?;
         loop {
@@ -117,8 +121,9 @@ impl Reconnector {
         (is_tls || !must_be_tls).then_some(uri)
     }
 
-    /// Prepares a resumed connection, which first authenticates and then resends acknowledgments
-    /// and pending messages.
+    /// Prepares the first frames of a connection that replaces a closed one. The connection first
+    /// authenticates. It then resends the acknowledgments, and the messages that the gateway has
+    /// not accepted yet.
     fn build_connection(
         &self,
         (stream, read_buf): (Stream, Bytes),
@@ -142,7 +147,8 @@ impl Reconnector {
     }
 }
 
-/// State of a reconnection, which may last as long as the request timeout.
+/// The state of the attempts to reconnect a WebSocket. The attempts stop when the client's request
+/// timeout has passed.
 struct RetryState {
     hint: Option<ResumeHint>,
     deadline: Instant,
@@ -156,8 +162,8 @@ impl RetryState {
         Self { hint, deadline, backoff: Duration::ZERO, entropy: FastRng::from_os_rng() }
     }
 
-    /// Waits before the next attempt. The first attempt has no delay. Returns `None` if the
-    /// deadline would pass.
+    /// Waits before the next attempt to reconnect. The first attempt has no delay. Returns `None`
+    /// if the wait would end after the deadline for reconnecting.
     async fn backoff(&mut self) -> Option<()> {
         if Instant::now() + self.backoff >= self.deadline {
             return None;

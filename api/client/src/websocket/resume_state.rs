@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 
 use crate::ReceivedMessage;
 
-/// Maximum number of remembered messages, equal to the gateway's limit for one list. Applications
-/// should keep fewer messages unacknowledged.
+/// Maximum number of received messages that the client remembers for a reconnect. It equals the
+/// maximum number of entries that the gateway accepts in one list. Applications should have fewer
+/// unacknowledged messages than this.
 const MAX_ENTRIES: usize = 1_000;
 
 type Position = (Priority, u64);
@@ -50,7 +51,8 @@ impl ResumeState {
         true
     }
 
-    /// Records acknowledgments. A message id matches the first unacknowledged message with that id.
+    /// Marks the received messages that `items` identifies as acknowledged. If several messages
+    /// have the id given in an item, the first unacknowledged one is marked.
     pub(crate) fn mark_acknowledged(&mut self, items: &[AckItem]) {
         for item in items {
             let entry = match item {
@@ -66,7 +68,9 @@ impl ResumeState {
         }
     }
 
-    /// Returns the positions of received messages, for the next connection's `auth` frame.
+    /// Returns the priority and sequence number of each recently received message. After a
+    /// reconnect, the client sends them in its `auth` frame, so that the gateway does not deliver
+    /// those messages again.
     pub(crate) fn received_positions(&self) -> Vec<Value> {
         self.received
             .keys()
@@ -74,7 +78,8 @@ impl ResumeState {
             .collect()
     }
 
-    /// Returns the acknowledgments to resend after reconnecting.
+    /// Returns an acknowledgment for each remembered message that the application has acknowledged.
+    /// The client sends them again after reconnecting.
     pub(crate) fn acks_to_resend(&self) -> Vec<AckItem> {
         let acknowledged = self.received.iter().filter(|(_, entry)| entry.is_acknowledged);
         acknowledged.map(|((priority, seq), _)| AckItem::Seq(*priority, *seq)).collect()
@@ -102,7 +107,8 @@ mod tests {
         let mut state = ResumeState::default();
         assert!(state.insert(&message(1, "m1")));
         assert!(!state.insert(&message(1, "m1")));
-        // Two different messages may have the same id.
+        // A message with the same id but a new sequence number is a different message, so it must
+        // not count as a duplicate.
         assert!(state.insert(&message(2, "m1")));
         assert_eq!(state.received_positions().len(), 2);
     }

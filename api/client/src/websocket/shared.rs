@@ -10,7 +10,8 @@ use crate::{error::ClientError, types::SendReceipt, websocket::resume_state::Res
 /// A message that the gateway has not yet accepted. Keeps the frame for resending after a
 /// reconnect.
 pub(crate) struct PendingSend {
-    /// Send counter, used to resend messages in their original order.
+    /// A number that increases with each message sent. After a reconnect, messages are resent in
+    /// this order.
     pub(crate) seq: u64,
     pub(crate) frame: Vec<u8>,
     pub(crate) responder: oneshot::Sender<Result<SendReceipt, ClientError>>,

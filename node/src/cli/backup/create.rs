@@ -40,7 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum BackupError {
-    /// A snapshot has the wrong length, or its log position is not valid hexadecimal.
+    /// A downloaded snapshot does not have the length that the node reported, or the reported Raft
+    /// log position is not valid hexadecimal.
     #[error("the snapshot of {0} does not match the metadata that the node reported")]
     InvalidSnapshot(String),
     /// An S3 URL was passed to `--to`, but S3 backups require `--into`.
@@ -50,7 +51,8 @@ enum BackupError {
     /// encrypted data.
     #[error("`--keys` is required for S3: the encryption keys must be stored outside the bucket")]
     S3RequiresKeysDir,
-    /// A snapshot became unavailable in every backup attempt.
+    /// Every attempt at the backup failed, because a node lost or replaced a snapshot before its
+    /// download finished.
     #[error(
         "the snapshot of {0} became unavailable during the download, after {MAX_ATTEMPTS} \
          attempts: nodes are restarting, or are replacing snapshots faster than this machine \
@@ -122,8 +124,8 @@ async fn create_in_repository(
     };
     let result = result.await;
     if let (Err(_), Some(keys)) = (&result, &keys) {
-        // The keys of a failed backup are useless. Keep their empty directory, so that the next run
-        // recognizes the partial backup as its own and deletes it.
+        // The backup failed, so destroy its encryption keys. Keep the empty keys directory: it
+        // shows the next run that the partial backup belongs to this cluster and may be deleted.
         retention::destroy_keys(keys)?;
     }
     if let Ok((manifest, _)) = &result
@@ -188,10 +190,10 @@ async fn create_backup(
     Ok(manifest)
 }
 
-/// Downloads one consistent set of snapshots, one per group.
+/// Downloads one snapshot per Raft group. Together the snapshots form a consistent backup.
 ///
-/// If a snapshot becomes unavailable, the inner error holds the name of its group. The whole set
-/// must then be downloaded again.
+/// Returns `Ok(Err(name))` if the snapshot of the group `name` becomes unavailable. The caller must
+/// then download all snapshots again.
 async fn download_groups(
     client: &ClusterClient,
     backup: &BackupWriter,
@@ -270,8 +272,8 @@ async fn download_snapshot(
     Ok(Some(hasher.finalize().to_hex().to_string()))
 }
 
-/// Downloads a group's blobs into the backup and returns the number stored. Skips blobs that the
-/// cluster has deleted in the meantime.
+/// Downloads the blobs (large messages and files) of one Raft group into the backup, and returns
+/// how many were stored. Skips blobs that the cluster has deleted since the snapshot was taken.
 async fn download_blobs(
     client: &ClusterClient,
     store: &FileBlobStore,
@@ -286,7 +288,8 @@ async fn download_blobs(
     let (id, mut count) = (GroupId(group), 0);
     for ReferencedBlob { id: blob, chunk_count, root } in referenced {
         if store.root_checksum(id, blob, chunk_count) == Some(root) {
-            // An earlier attempt already downloaded this blob.
+            // The backup already holds this blob with the correct checksum, from an earlier
+            // attempt. Count the blob without downloading it again.
             count += 1;
             continue;
         }
@@ -300,7 +303,8 @@ async fn download_blobs(
         }
         match store.root_checksum(id, blob, chunk_count) {
             Some(actual) if actual == root => count += 1,
-            // The cluster deleted the blob, and the row that referenced it, during the backup.
+            // The download is incomplete, because the cluster deleted this blob and the row that
+            // referenced it during the backup. Remove the chunks that were already stored.
             _ => (0..chunk_count).for_each(|index| store.remove(id, blob, index)),
         }
     }
@@ -316,7 +320,8 @@ fn scan_snapshot(
 ) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {
     let (mut stats, mut blobs) = (BackupStats::default(), Vec::new());
     let Some(info) = store.current(GroupId(group)) else { return Ok((stats, blobs)) };
-    // Group 0 is the metadata group, whose rows have a different format from shard rows.
+    // Only the rows of shards are counted. Group 0 is not a shard: it stores the cluster's
+    // metadata, and its rows have a different format.
     let is_shard = group > 0;
     store
         .for_each_row(&info, |key, value| {

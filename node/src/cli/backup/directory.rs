@@ -22,8 +22,10 @@ use crate::{
 };
 
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
-/// The file in the keys directory that holds the manifest's hash. The manifest holds the hash of
-/// every snapshot, so an attacker who can write only to the backup cannot modify it undetected.
+/// The file in the backup's keys directory that holds the hash of `manifest.json`.
+///
+/// The manifest holds the hash of every snapshot. If an attacker can write to the backup but not to
+/// the keys directory, every modification is therefore detected.
 const MANIFEST_DIGEST_FILE: &str = "manifest.blake3";
 const GROUPS_DIR: &str = "groups";
 const KEYS_DIR: &str = "keys";
@@ -40,7 +42,8 @@ enum BackupDirError {
     /// The directory has no manifest.
     #[error("{0} is not a complete backup: manifest.json is missing")]
     Incomplete(PathBuf),
-    /// The manifest was modified, or the keys belong to a different backup.
+    /// The backup's manifest does not match the hash stored with the keys. Either the manifest was
+    /// modified, or the keys belong to a different backup.
     #[error("{0} was modified after it was created, or the keys belong to a different backup")]
     DigestMismatch(PathBuf),
     /// The manifest has a format version that this release cannot read.
@@ -122,7 +125,7 @@ pub(super) fn open(
     keys_dir: Option<&Path>,
 ) -> Result<(Manifest, FileSnapshots, Option<FileBlobStore>), ExitError> {
     let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
-    // Backups from earlier releases have no manifest hash.
+    // The file with the manifest's hash is optional, because earlier releases did not write it.
     let expected_digest = fs::read_to_string(keys_dir.join(MANIFEST_DIGEST_FILE)).ok();
     let manifest = read_manifest(dir, expected_digest.as_deref())?;
     let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;

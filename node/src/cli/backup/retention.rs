@@ -16,7 +16,8 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// A location that holds timestamped backups.
+/// A directory or S3 prefix that holds several backups, each named after the time at which it was
+/// created.
 pub(super) enum BackupRepository {
     /// A local directory.
     Directory(PathBuf),
@@ -83,14 +84,14 @@ impl BackupRepository {
         Ok(backups)
     }
 
-    /// Deletes the backups that are older than the newest `keep` complete ones, counting back from
-    /// `newest`.
+    /// Deletes old backups, keeping the `keep` most recent complete backups and everything newer
+    /// than the oldest of them. Backups that are newer than the backup named `newest` are ignored.
     ///
     /// The keys in `keys_dir` are destroyed first, so that a partly deleted backup is unreadable.
     ///
-    /// Other clusters may share the location. With `keys_dir`, only backups that have a
-    /// subdirectory there are deleted. Without it, backups whose manifest names a cluster other
-    /// than `cluster` are kept.
+    /// Other clusters may store backups in the same location. If `keys_dir` is set, a backup is
+    /// deleted only if it has a subdirectory in `keys_dir`. Otherwise, a backup is kept if its
+    /// manifest names a cluster other than `cluster`.
     ///
     /// Returns the errors of the deletions that failed. The next run retries those deletions.
     pub(super) async fn prune(
@@ -101,13 +102,14 @@ impl BackupRepository {
         cluster: &str,
     ) -> Result<Vec<ExitError>, ExitError> {
         let mut backups = self.list().await?;
-        // Backups with a future timestamp, from a clock that ran ahead, are neither counted nor
-        // deleted until that time arrives.
+        // A backup can have a timestamp in the future if a clock was wrong. Until that time
+        // arrives, the backup does not count toward `keep` and is not deleted.
         backups.retain(|(name, _)| name.as_str() <= newest);
         backups.retain(|(name, _)| match (keys_dir, self) {
             (Some(keys_dir), _) => keys_dir.join(name).exists(),
             (None, Self::Directory(dir)) => belongs_to_cluster(cluster, &dir.join(name)),
-            // Not reached in practice, because S3 backups always have a separate keys directory.
+            // This case (S3 without `keys_dir`) does not occur in practice, because S3 backups
+            // require a separate keys directory.
             (None, Self::S3(_)) => false,
         });
         let complete = backups.iter().rev().filter(|(_, is_complete)| *is_complete);
@@ -123,8 +125,9 @@ impl BackupRepository {
                 Self::Directory(dir) => remove_dir_if_exists(&dir.join(name)),
                 Self::S3(bucket) => bucket.join(name).remove().await,
             };
-            // Remove the keys directory last, because it marks the remains of the backup as
-            // belonging to this cluster.
+            // Remove the backup's keys directory only after the backup itself. If the deletion
+            // fails, that directory shows the next run that the remaining files belong to this
+            // cluster.
             let expired = expired.and_then(|()| {
                 keys_dir.map_or(Ok(()), |keys_dir| remove_dir_if_exists(&keys_dir.join(name)))
             });
@@ -210,9 +213,11 @@ mod tests {
             create_backup(keys_dir.path(), &day(number), false);
         }
         create_backup(dir.path(), "before-the-flood", true);
-        // Another cluster stores a backup in the same location, but keeps its keys elsewhere.
+        // Add a backup that has no keys in `keys_dir`, as if another cluster used the same
+        // location. Pruning must keep this backup.
         create_backup(dir.path(), "2026-12-01T03-00-00.000Z", true);
-        // One backup has a future timestamp, and another repository shares the keys directory.
+        // Add a backup with a timestamp in the future, and a keys directory whose backup is stored
+        // in another location. Pruning must keep both.
         create_backup(dir.path(), "2031-01-01T02-30-00.000Z", true);
         fs::create_dir(keys_dir.path().join("2020-01-01T02-30-00.000Z")).unwrap();
         fs::write(keys_dir.path().join(day(1)).join("1.key"), "secret").unwrap();

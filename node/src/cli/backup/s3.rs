@@ -35,10 +35,11 @@ use crate::{
 const SCHEME: &str = "s3://";
 /// Number of bytes to download per range request.
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 * 1024 * 1024;
-/// Limits for one S3 request.
+/// The timeout and the maximum response size of one S3 request.
 ///
-/// The timeout allows one part to transfer over a slow link, and is a third of the total retry
-/// time. The largest response is one part or a listing of 1,000 names.
+/// The timeout is long enough to transfer one part of a file over a slow link. It is a third of the
+/// total time allowed for retries. The largest expected response is one part of a file, or a
+/// listing of 1,000 object names.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 16 * 1024 * 1024 };
 
@@ -52,7 +53,8 @@ pub(super) struct S3Location {
 }
 
 fn map_store_error<T>(url: &str, result: object_store::Result<T>) -> Result<T, ExitError> {
-    // Flatten the error, because its message already includes the messages of its sources.
+    // Keep only the text of the `object_store` error. That text already includes the error's
+    // causes, which would otherwise be printed twice.
     let result = result.map_err(|error| anyhow!("{url}: {error}"));
     result.or_exit(ExitReason::Remote)
 }
@@ -211,7 +213,8 @@ impl HttpService for EgressConnector {
         let response = response.map_err(|error| {
             let kind = match &error {
                 RequestError::Timeout => HttpErrorKind::Timeout,
-                // The server may have processed the request.
+                // Report every other error as an interrupted request, because the S3 server may
+                // have processed the request.
                 _ => HttpErrorKind::Interrupted,
             };
             HttpError::new(kind, error)

@@ -115,7 +115,8 @@ pub(crate) struct SendArgs {
     /// Time after which an unacknowledged message expires, such as 2h (default: set by the cluster)
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Request a receipt when the message is acknowledged or expires
+    /// Ask the cluster to notify this device when the recipient acknowledges the message or when
+    /// the message expires
     #[arg(long)]
     pub(crate) receipt: bool,
     /// Maximum time to keep retrying, such as 30s
@@ -289,7 +290,8 @@ pub(crate) enum ContactCommand {
 pub(crate) enum SenderPolicyArg {
     /// Accept all senders
     Everyone,
-    /// Accept devices that this device sends a message to from now on
+    /// Accept a sender only after this device has sent it a message; messages sent before choosing
+    /// this policy do not count
     Contacted,
     /// Accept only approved senders
     Approved,

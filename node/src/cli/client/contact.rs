@@ -78,7 +78,8 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Approves or blocks the sender `id`, or clears its state if `state` is `None`.
+/// Approves or blocks the device `id` as a sender. If `state` is `None`, removes the earlier
+/// approval or block.
 fn set_contact_state(
     gateway: &GatewayArgs,
     id: &str,

@@ -218,7 +218,8 @@ fn finish_download(
 fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
     let result = match fs::hard_link(from, to) {
         Ok(()) => fs::remove_file(from),
-        // Fall back to a rename on file systems that do not support hard links.
+        // Creating the hard link failed although the destination does not exist, as on a file
+        // system without hard links. Use an ordinary rename instead.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists && !to.exists() => {
             fs::rename(from, to)
         }

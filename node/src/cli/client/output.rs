@@ -109,7 +109,8 @@ fn decrypt(
     decrypted.map(Some).map_err(|_| key_mismatch.to_owned())
 }
 
-/// Prints a range of sequence numbers that will never be delivered, and the reason.
+/// Prints the sequence numbers of messages that will never be delivered, and the reason, such as
+/// expiry.
 pub(super) fn print_skipped(
     output: OutputFormat,
     priority: &str,
@@ -134,7 +135,9 @@ fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: 
             "(the server lost the content: ask the sender to send it again)".to_owned()
         }
         _ if message.content_missing => {
-            "(too large to copy: read it on the linked device)".to_owned()
+            "(the content was too large to copy to this device: read it on the linked device \
+             that it was sent to)"
+                .to_owned()
         }
         (None, None, EncryptionStatus::Decrypted) => to_printable(&message.content),
         (None, None, EncryptionStatus::Plaintext) => {
@@ -160,8 +163,10 @@ fn format_file_notice(file: &FileNotification, flags: &str) -> String {
         "" => String::new(),
         name => format!(" {name:?}"),
     };
-    // Users paste this command into a shell, so print only alphanumeric ids. The path does not use
-    // the file name, because the sender could choose a name such as `bob.contact`.
+    // The notice contains a `heliograph file get` command that users paste into a shell, so print
+    // the command only if the file id is alphanumeric. The command's output path is built from the
+    // id. Using the sender's file name would be unsafe, because the sender could choose a name such
+    // as `bob.contact`.
     let id = &file.file_id;
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return format!("a file{name} ({size}) with an invalid id");

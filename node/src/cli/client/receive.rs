@@ -120,7 +120,8 @@ async fn fetch_page(
     try_each_endpoint(session, async |client| client.receive(&device, options).await).await
 }
 
-/// Tries a request on each node in turn. Registers the device again if its API key is rejected.
+/// Sends `request` to one node after another, until a node succeeds or returns a permanent error.
+/// If a node rejects the API key, registers the device again and repeats the request.
 async fn try_each_endpoint<T>(
     session: &mut DeviceSession,
     request: impl AsyncFn(&Client) -> Result<T, ClientError>,
@@ -161,7 +162,8 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
             console::print_stderr(format_args!("{error}; reconnecting"));
             has_warned = true;
         }
-        // The address that just failed is tried last.
+        // Move the node that just failed to the end of the list, so that the next attempt connects
+        // to another node.
         session.clients.rotate_left(1);
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -181,8 +183,8 @@ async fn print_events(
     while let Some(event) = events.next().await {
         match event {
             ClientEvent::Message(message) => {
-                // The server redelivers unacknowledged messages after a reconnect, so skip those
-                // already printed.
+                // After a reconnect, the server delivers unacknowledged messages again. Print only
+                // the messages that were not printed before.
                 let is_read = match seen.is_new(&message) {
                     true => output::print_received(&args.gateway, keys, &message)?,
                     false => output::is_readable(keys, &message),
@@ -212,7 +214,8 @@ async fn print_events(
     Ok(ClientError::ConnectionLost)
 }
 
-/// The highest sequence number received for each priority.
+/// The highest message sequence number received so far for each priority. It is used to recognize
+/// messages that are delivered again.
 #[derive(Default)]
 struct SeenSeqs(BTreeMap<Priority, u64>);
 

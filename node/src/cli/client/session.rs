@@ -137,7 +137,8 @@ impl DeviceSession {
                     .or_exit(ExitReason::Configuration);
             }
         };
-        // Ignore a file that is invalid or belongs to another device. Registration overwrites it.
+        // Ignore an API key file that is invalid or belongs to another device. The device then
+        // registers again, which overwrites the file.
         let stored = serde_json::from_slice::<ApiKeyFile>(&bytes).ok();
         let stored = stored.filter(|stored| stored.device == self.device);
         Ok(stored.map(|stored| ApiKey::from_text(&stored.api_key)))

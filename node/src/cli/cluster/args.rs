@@ -32,7 +32,8 @@ pub(super) enum ClusterCommand {
     Join(JoinArgs),
     /// Allow a node that lost its disk to rejoin, and print its single-use join token
     Replace(NodeChangeArgs),
-    /// Move leaderships off a node until it restarts, leaving its replicas in place
+    /// Transfer a node's Raft leaderships to other nodes until it restarts; the node keeps its
+    /// replicas
     Drain(DrainArgs),
     /// Return a drained node to service, or cancel a node's removal
     Undrain(NodeChangeArgs),
@@ -42,15 +43,18 @@ pub(super) enum ClusterCommand {
     Set(SetArgs),
     /// List the cluster settings and their current values
     Settings(StatusArgs),
-    /// List, retry or drop dead letters
+    /// List, retry or drop dead letters (internal messages that keep failing)
     DeadLetters(DeadLettersArgs),
-    /// Accept the loss of blobs that no replica has, and clear the alarm
+    /// Stop trying to repair large messages and files (blobs) that every replica has lost, and
+    /// clear the alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
-    /// Recover the messages from a node's diverged replicas, or discard the copies
+    /// Recover messages from the copies that a node saved when its replicas diverged from the
+    /// majority, or delete the copies
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
-    /// Confirm or reset the cluster's date after a jump of the wall clock
+    /// Set the date that the cluster uses for expiring data to the wall clock, after the wall clock
+    /// has jumped
     #[command(subcommand)]
     Clock(ClockCommand),
     /// Show the audit log of recent operator actions
@@ -66,12 +70,15 @@ pub(super) enum ClusterCommand {
 /// The subcommands of `cluster clock`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClockCommand {
-    /// Accept a forward jump of the wall clock, and delete the data that expired in the skipped time
+    /// Accept a forward jump of the wall clock, and delete the data that expired in the skipped
+    /// time
     ///
-    /// Run this command after an outage of more than 1 hour, or after a slow clock was corrected.
-    /// Check the time on the nodes first: deleted data cannot be recovered.
+    /// The cluster does not follow a large jump of the wall clock by itself. Run this command after
+    /// an outage of more than 1 hour, or after a slow clock was corrected. Check the time on the
+    /// nodes first: deleted data cannot be recovered.
     Confirm(StatusArgs),
-    /// Move a cluster date that is in the future back to the wall clock
+    /// Move the date that the cluster uses for expiring data back to the wall clock, if that date
+    /// is in the future
     ///
     /// Nothing is deleted. Messages and files keep their remaining retention time.
     Reset(StatusArgs),
@@ -149,7 +156,7 @@ pub(super) struct NodeChangeArgs {
          The node returns to service automatically after it restarts."
 )]
 pub(super) struct DrainArgs {
-    /// Keep the node drained across restarts, until you run `undrain`
+    /// Keep the node drained even after it restarts, until you run `cluster undrain`
     #[arg(long)]
     pub(super) until_undrain: bool,
     /// The node to drain and the options for connecting to the admin API.
@@ -206,9 +213,9 @@ impl SetArgs {
 /// Arguments of `cluster dead-letters`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A dead letter is an internal message between entities (accounts, orders, files) that \
-         keeps failing. Messages between devices are never dead-lettered. See \
-         docs/operations.md, Dead letters."
+    after_help = "A dead letter is an internal message that keeps failing. Such messages pass between \
+         stored objects, such as accounts, orders and files. Messages between devices never \
+         become dead letters. See docs/operations.md, Dead letters."
 )]
 pub(super) struct DeadLettersArgs {
     /// The subcommand to run.
@@ -219,11 +226,14 @@ pub(super) struct DeadLettersArgs {
 /// The subcommands of `cluster dead-letters`.
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLettersCommand {
-    /// List dead letters, and nodes that are low on disk space
+    /// List dead letters (internal messages that keep failing), and nodes that are low on disk
+    /// space
     List(StatusArgs),
-    /// Deliver dead letters again, after you have fixed the cause
+    /// Try again to deliver dead letters (failed internal messages), after you have fixed the cause
+    /// of the failure
     Retry {
-        /// Id of a dead letter, as shown by `dead-letters list`, or `all`
+        /// Id of the failed message, as shown by `dead-letters list`, or `all` to retry every dead
+        /// letter
         #[arg(value_name = "ID")]
         selector: DeadLetterSelector,
         /// Options for connecting to the admin API.
@@ -256,11 +266,13 @@ impl FromStr for DeadLetterSelector {
 /// Arguments of `cluster accept-blob-loss`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Blobs store large messages and files. Recipients are still notified that the content is \
-     lost. See docs/runbooks.md, HeliographBlobsLost."
+    after_help = "A blob holds the content of a large message or a file. The recipient of a lost blob \
+         still gets a notification, which says that the content is lost. See docs/runbooks.md, \
+         HeliographBlobsLost."
 )]
 pub(super) struct AcceptBlobLossArgs {
-    /// Confirm that the cluster stops trying to repair the lost blobs
+    /// Confirm that the lost messages and files are gone permanently; the cluster stops trying to
+    /// repair them
     #[arg(long, required = true)]
     yes_lose_data: bool,
     /// Options for connecting to the admin API.
@@ -274,13 +286,15 @@ pub(super) struct AcceptBlobLossArgs {
     the majority, usually after another node's disk was restored from a snapshot. This command is \
     safe to repeat. See docs/runbooks.md, HeliographReplicaDiverged.")]
 pub(super) struct SalvageArgs {
-    /// Id of the node that raised the replica-diverged alarm
+    /// Id of the node whose replica diverged from the majority, as shown in the `replica-diverged`
+    /// alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Delete the salvaged copies and clear the alarm
+    /// Delete the node's saved copies of diverged replicas after their messages were recovered, and
+    /// clear the alarm
     #[arg(long)]
     pub(super) discard: bool,
-    /// Delete the copies even if they hold messages that were not salvaged
+    /// Delete the saved replica copies even if they hold messages that were not recovered
     #[arg(long, requires = "discard")]
     pub(super) yes_lose_data: bool,
     /// Options for connecting to the admin API.

@@ -145,7 +145,7 @@ impl ClusterClient {
             .await
     }
 
-    /// Lists unsettled orders.
+    /// Lists the orders for subscription plans whose payment is incomplete or too high.
     pub(crate) async fn orders(&self) -> Result<Vec<OrderInfo>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.orders().await).await
     }
@@ -168,7 +168,8 @@ impl ClusterClient {
         .await
     }
 
-    /// Refunds message credits to a web user.
+    /// Adds `messages` back to the number of Meshtastic messages that a web user may send this
+    /// month.
     pub(crate) async fn refund(&self, account: &str, messages: u32) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.refund_messages(account, messages).await)
             .await
@@ -200,7 +201,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, hide).await
     }
 
-    /// Makes hidden Mosaic records readable again.
+    /// Lets clients read Mosaic records again that an operator had hidden.
     pub(crate) async fn unhide_records(&self, key: &str) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.unhide_records(key).await).await
     }
@@ -262,7 +263,8 @@ impl ClusterClient {
         self.call_with_backoff(list).await.map_err(|error| self.remote_error(error))
     }
 
-    /// Prunes one page of stored Mosaic data.
+    /// Removes one page of the Mosaic records and blobs that match `selector`. With `dry_run`, only
+    /// reports what would be removed.
     pub(crate) async fn prune_mosaic(
         &self,
         selector: &MosaicSelector,
@@ -327,8 +329,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.pending_issues().await).await
     }
 
-    /// Retries or drops one dead letter, or all if `message` is `None`. Returns the number
-    /// affected.
+    /// Retries or drops one dead letter (an internal message that keeps failing), or all dead
+    /// letters if `message` is `None`. Returns how many were retried or dropped.
     pub(super) async fn resolve_dead_letters(
         &self,
         message: Option<DeadLetterId>,
@@ -340,7 +342,8 @@ impl ClusterClient {
         .await
     }
 
-    /// Replays or discards the quarantined copies of a node.
+    /// Recovers the messages from the copies that `node` saved when its replicas diverged from the
+    /// majority, or deletes those copies.
     pub(super) async fn salvage(
         &self,
         node: NodeNumber,
@@ -365,7 +368,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.has_ca().await).await
     }
 
-    /// Records a completed backup in the cluster.
+    /// Tells the cluster that a backup has completed, so that the cluster can report when the next
+    /// backup is overdue.
     pub(crate) async fn record_backup(&self, started_ms: u64) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.record_backup(started_ms).await).await
     }
@@ -375,7 +379,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.audit_log().await).await
     }
 
-    /// Accepts the loss of a batch of blobs and returns their number.
+    /// Marks one batch of blobs (large messages and files) that no replica has as permanently lost.
+    /// Returns the number of blobs in the batch.
     pub(super) async fn accept_blob_loss(&self) -> Result<u64, ExitError> {
         self.call(can_retry_idempotent, async |client| client.accept_blob_loss().await).await
     }
@@ -385,7 +390,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.rebalance().await).await
     }
 
-    /// Confirms or resets the cluster's date. Returns the number of shards that changed.
+    /// Sets the date that each shard uses for expiring data to the wall clock time, after the wall
+    /// clock has jumped. Returns the number of shards whose date changed.
     pub(super) async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ExitError> {
         self.call(can_retry_idempotent, async |client| client.adjust_clock(action).await).await
     }
@@ -395,14 +401,14 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.finish_upgrade().await).await
     }
 
-    /// Starts a backup snapshot on the leader of every group.
+    /// Asks the leader of every Raft group to write a snapshot for a backup.
     pub(crate) async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ExitError> {
         let request = async |client: AdminClient| client.start_backup().await;
         self.call_with_backoff(request).await.map_err(|error| self.remote_error(error))
     }
 
-    /// Waits until a backup snapshot is written. Returns `None` if the snapshot is no longer
-    /// available.
+    /// Waits until a Raft leader has written its snapshot for a backup. Returns `None` if the node
+    /// has deleted the snapshot or is unreachable.
     pub(crate) async fn wait_for_snapshot(
         &self,
         pending: &PendingSnapshot,
@@ -411,7 +417,8 @@ impl ClusterClient {
         self.none_if_snapshot_lost(self.call_with_backoff(request).await)
     }
 
-    /// Reads one chunk of a backup snapshot. Returns `None` if the snapshot is no longer available.
+    /// Reads one chunk of a Raft snapshot for a backup. Returns `None` if the node has deleted the
+    /// snapshot or is unreachable.
     pub(crate) async fn read_snapshot_chunk(
         &self,
         snapshot: &BackupSnapshot,
@@ -422,7 +429,8 @@ impl ClusterClient {
         self.none_if_snapshot_lost(self.call_with_backoff(request).await)
     }
 
-    /// Converts an error to `None` if the node has deleted the snapshot or is unreachable.
+    /// Converts the result of a request for a backup snapshot. Returns `Ok(None)` instead of an
+    /// error if the node has deleted the snapshot or is unreachable.
     fn none_if_snapshot_lost<T>(
         &self,
         result: Result<T, ClientError>,
@@ -437,8 +445,8 @@ impl ClusterClient {
 
     /// Reads one chunk of a blob. Returns an empty chunk if the blob has been deleted.
     pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
-        /// Maximum number of attempts while the blob's replicas are unavailable, enough to outlast
-        /// a node restart.
+        /// Maximum number of attempts to read a chunk while no replica that has it responds. The
+        /// attempts together take longer than a node restart.
         const MAX_ATTEMPTS: u32 = 30;
         const RETRY_DELAY: Duration = Duration::from_secs(1);
         for _ in 0..MAX_ATTEMPTS {

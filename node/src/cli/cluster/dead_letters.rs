@@ -1,4 +1,5 @@
-//! Lists, retries and drops dead letters, and shows other issues that need an operator.
+//! `heliograph cluster dead-letters`: lists, retries and drops internal messages that keep failing.
+//! Also shows other problems that need an operator, such as low disk space.
 
 use std::time::Duration;
 

@@ -142,12 +142,15 @@ async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
 
 async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
     let (client, mut count) = (ClusterClient::from_args(args)?, 0);
-    // Each request handles one batch, and a blob is written off only once.
+    // Each request marks one batch of blobs as permanently lost, and no blob is counted twice.
+    // Repeat the request until a batch is empty.
     while let batch @ 1.. = client.accept_blob_loss().await? {
         count += batch;
     }
     match args.output {
-        OutputFormat::Text => outln!("done: accepted the loss of {}", plural(count, "blob")),
+        OutputFormat::Text => {
+            outln!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"))
+        }
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())
@@ -169,10 +172,14 @@ async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
     };
     match (ClusterClient::from_args(args)?.adjust_clock(action).await?, args.output) {
         (count, OutputFormat::Json) => outln!("{}", json!({ "outcome": "done", "count": count })),
-        (0, OutputFormat::Text) => outln!("nothing changed: no shard is {position} the wall clock"),
-        (1, OutputFormat::Text) => outln!("done: moved 1 shard {direction} to the wall clock"),
+        (0, OutputFormat::Text) => {
+            outln!("nothing changed: no shard has a date that is {position} the wall clock")
+        }
+        (1, OutputFormat::Text) => {
+            outln!("done: moved the date of 1 shard {direction} to the wall clock")
+        }
         (count, OutputFormat::Text) => {
-            outln!("done: moved {count} shards {direction} to the wall clock")
+            outln!("done: moved the date of {count} shards {direction} to the wall clock")
         }
     }
     Ok(())
@@ -226,8 +233,8 @@ async fn change_node(
 ) -> Result<(), ExitError> {
     let (node, output) = (args.node, args.admin.output);
     let client = ClusterClient::from_args(&args.admin)?;
-    // Install the handlers before sending the request, so that Ctrl-C always reports that the
-    // operation continues.
+    // Install the signal handlers before sending the request. If the user presses Ctrl-C at any
+    // later point, the command can then report that the operation continues in the cluster.
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let outcome = client.change_node(node, &change).await?;
     print_change(output, node, &outcome, message);

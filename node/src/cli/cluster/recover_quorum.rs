@@ -87,7 +87,8 @@ fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDi
                 RecoverArgsError::DuplicateNode(node),
             ));
         }
-        // The default storage limits are sufficient, because recovery writes only a few bytes.
+        // Open the stores with the default settings instead of the node's configuration. The
+        // default limits are sufficient, because quorum recovery writes only a few bytes.
         let stores = serve::open_stores(&StorageSection::default(), &dir)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);

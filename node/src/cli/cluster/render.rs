@@ -16,8 +16,8 @@ use indicatif::HumanBytes;
 
 use crate::{cli::console::plural, clock, pki::certificate::EXPIRY_WARNING_DAYS};
 
-/// Maximum number of groups for which healthy groups are listed too. A longer list would scroll
-/// problems off the screen.
+/// The status lists every Raft group only if the cluster has at most this many groups. Otherwise it
+/// lists only unhealthy groups, so that problems do not scroll off the screen.
 const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
 
 /// Remaining validity, in days, below which an ACME certificate is overdue for renewal. The
@@ -27,7 +27,8 @@ const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
 /// than the usual warning period.
 const ACME_WARNING_DAYS: u64 = 7;
 
-/// Explains the notation of [`format_replicas`]. It is printed only if the status uses it.
+/// The text that explains replica names such as `2#1`, which [`format_replicas`] produces. It is
+/// printed only if the cluster status contains such a name.
 const INCARNATION_LEGEND: &str = "\nReplicas are listed by node id. 2#1 is incarnation 1 of the \
     replica on node 2.\nThe incarnation increases when a replica is re-seeded.\n";
 
@@ -80,7 +81,8 @@ pub(super) fn format_settings(settings: &[Setting]) -> String {
     format_table(&rows)
 }
 
-/// Lists the active alarms. Alarms with the same kind and detail share one entry.
+/// Formats the cluster's active alarms as text. Alarms that have the same kind and description are
+/// merged into one entry, which lists all affected nodes and groups.
 fn format_alarms(status: &ClusterStatus) -> String {
     let mut merged = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
     for alarm in &status.alarms {
@@ -196,7 +198,8 @@ fn format_upgrade(UpgradeStatus { older, unreachable }: &UpgradeStatus) -> Strin
 }
 
 fn is_healthy(group: &GroupStatus) -> bool {
-    // Ignore the order, because the preferred leader can change without a replica move.
+    // Compare the planned replicas with the current voters, ignoring their order. The order shows
+    // the preferred leader, which can change without moving any replica.
     let is_in_place = group.target.len() == group.voters.len()
         && group.target.iter().all(|replica| group.voters.contains(replica));
     let voters = group.voters.len().max(group.configured_voters);
@@ -228,8 +231,8 @@ fn format_groups(groups: &[GroupStatus]) -> String {
     text + &format_blocked_groups(groups)
 }
 
-/// Formats the nodes that leaderless groups are waiting for because their other replicas are
-/// corrupt and cannot vote.
+/// Formats lines that name the nodes that Raft groups need in order to elect a leader. This applies
+/// to groups that have no leader and have corrupt replicas, which cannot vote.
 fn format_blocked_groups(groups: &[GroupStatus]) -> String {
     let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for group in groups.iter().filter(|g| g.leader.is_none() && !g.corrupt.is_empty()) {

@@ -1,4 +1,5 @@
-//! `heliograph cluster salvage`: recovers messages from the copies of diverged replicas.
+//! `heliograph cluster salvage`: recovers messages from the copies that a node saved when its
+//! replicas diverged from the majority.
 
 use anyhow::{Context as _, anyhow};
 use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};

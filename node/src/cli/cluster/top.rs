@@ -53,9 +53,10 @@ async fn watch(args: &AdminArgs) -> Result<(), ExitError> {
 /// Renders a frame that overwrites the screen with as much of `text` as fits in `rows` lines.
 fn render_frame(text: &str, rows: usize) -> String {
     let total = text.trim_end().lines().count();
-    // Reserve a line for the number of omitted lines.
+    // If the text does not fit, leave room for a last line that says how many lines were omitted.
     let visible = if total < rows { total } else { rows.saturating_sub(2) };
-    // Erase the previous frame to the right of each line and below the last line.
+    // Remove what is left of the previous screen: `\x1b[K` erases the rest of each line, and
+    // `\x1b[J` erases everything below the last line.
     let mut frame: String =
         text.lines().take(visible).map(|line| format!("{line}\x1b[K\r\n")).collect();
     if visible < total {

@@ -43,7 +43,7 @@ pub(super) async fn wait_for(
     signals: &mut Signals,
 ) -> Result<ClusterStatus, ExitError> {
     tokio::select! {
-        biased; // Ctrl-C takes precedence.
+        biased; // Check for Ctrl-C before polling the cluster.
         () = wait_for_interrupt(signals) => {
             Err(ExitError::new(ExitReason::Interrupted, WaitError::Interrupted))
         }
@@ -77,8 +77,8 @@ async fn poll_until(
                 }
                 reporter.update(condition.blocker(&status), &bar);
                 if let Some(node) = condition.removable_node(&status) {
-                    // The node has no replicas left, so it can be removed. The next poll retries if
-                    // this request fails.
+                    // The leaving node has no replicas left, so remove it from the cluster. Ignore
+                    // a failure, because the next iteration sends the request again.
                     let _ = client.change_node(node, &NodeChange::Remove).await;
                 }
             }
@@ -89,11 +89,12 @@ async fn poll_until(
     }
 }
 
-/// Detects that a node's removal was canceled during `--wait`.
+/// Detects whether an operator cancels the removal of a node while `cluster remove --wait` is
+/// waiting for that removal.
 #[derive(Default)]
 struct RemovalTracker {
-    /// The topology version in which the node was first seen leaving. Responses with an older
-    /// version come from a lagging node and are ignored.
+    /// The version of the cluster's metadata in which the node was first seen leaving. A status
+    /// with an older version comes from a node that is behind, and is ignored.
     leaving_since_version: Option<u64>,
 }
 
@@ -116,7 +117,8 @@ impl RemovalTracker {
     }
 }
 
-/// Reports the reason why an operation is blocked, ignoring transient and repeated reasons.
+/// Prints why the operation that `--wait` waits for is blocked. Skips a reason that appears in only
+/// one status poll, or that was just printed.
 #[derive(Default)]
 struct BlockerReporter {
     last_seen: Option<String>,
@@ -124,7 +126,8 @@ struct BlockerReporter {
 }
 
 impl BlockerReporter {
-    /// Prints a blocking reason once, after two consecutive polls have found it.
+    /// Takes the reason why the operation is blocked, according to the latest status poll. Prints
+    /// the reason if the previous poll found it too, unless it was just printed.
     fn update(&mut self, blocker: Option<String>, bar: &ProgressBar) {
         let previous = std::mem::replace(&mut self.last_seen, blocker);
         if let Some(reason) = previous.filter(|reason| self.last_seen.as_ref() == Some(reason))
@@ -136,7 +139,8 @@ impl BlockerReporter {
     }
 }
 
-/// Updates the progress bar. Its length is the largest amount of remaining work seen so far.
+/// Shows the `remaining` work in the progress bar. The total is not known in advance, so the bar
+/// uses the largest value of `remaining` seen so far.
 fn update_progress(bar: &ProgressBar, remaining: u64, unit: &'static str) {
     let total = bar.length().unwrap_or(0).max(remaining);
     bar.set_length(total);

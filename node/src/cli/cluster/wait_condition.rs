@@ -5,27 +5,31 @@ use heliograph_cluster_api::admin::{
     ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
 };
 
-/// A condition that `--wait` waits for.
+/// The cluster state that a command waits for when it is run with `--wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitCondition {
     /// The node is drained, and its groups remain available if it stops.
     SafeToStop(NodeNumber),
-    /// The node is serving again, and every group has all its voters.
+    /// The given node serves requests again, and all voting replicas of every Raft group are
+    /// healthy.
     FullyReplicated(NodeNumber),
     /// The node is serving and is eligible to become a leader.
     Active(NodeNumber),
     /// The node is no longer a member of the cluster.
     Removed(NodeNumber),
-    /// No replica moves are running or planned.
+    /// The cluster is not moving any replica to another node, and has no such move planned.
     Balanced,
 }
 
-/// The work that remains until a [`WaitCondition`] is met.
+/// The amount of work that the cluster must still do before a [`WaitCondition`] is met. It is shown
+/// in the progress bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RemainingWork {
-    /// Number of remaining steps, or zero if the condition is met.
+    /// Number of groups, replicas or other units that `--wait` is still waiting for. Zero means
+    /// that the wait is over.
     pub(super) count: u64,
-    /// The name of the steps in the progress bar, such as "groups" or "replicas".
+    /// The word that the progress bar shows for the things being counted, such as "groups" or
+    /// "replicas".
     pub(super) unit: &'static str,
 }
 
@@ -56,8 +60,8 @@ impl WaitCondition {
                     .count();
                 (u64::from(is_down) + under_replicated as u64, "groups")
             }
-            // Progress is missing while the metadata group has no leader to plan moves, so keep
-            // waiting.
+            // `status.progress` is `None` while the metadata group, which plans replica moves, has
+            // no leader. Count that as one remaining move, so that the wait continues.
             Self::Balanced => {
                 let count =
                     status.progress.map_or(1, |progress| progress.in_progress + progress.remaining);
@@ -95,7 +99,8 @@ impl WaitCondition {
         }
     }
 
-    /// Explains why the condition cannot be met at the moment, if the reason is known.
+    /// Returns a message that explains why the cluster cannot reach the awaited state at the
+    /// moment. Returns `None` if no reason is known.
     pub(super) fn blocker(self, status: &ClusterStatus) -> Option<String> {
         match self {
             Self::SafeToStop(id) => stop_blocker(status, id),
@@ -109,7 +114,8 @@ impl WaitCondition {
         if let Self::Removed(id) = self { Some(id) } else { None }
     }
 
-    /// Returns the node that is being removed if it is still a member but has no replicas left.
+    /// If this condition waits for the removal of a node, returns that node once it is ready to be
+    /// removed: it has no replicas left, but is still a cluster member.
     pub(super) fn removable_node(self, status: &ClusterStatus) -> Option<NodeNumber> {
         let id = self.leaving_node()?;
         let is_member = status.nodes.iter().any(|node| node.id == id);
@@ -117,14 +123,16 @@ impl WaitCondition {
     }
 }
 
-/// Explains why a leaving node cannot move its replicas, and what the operator can do. Returns
-/// `None` if the removal is making progress.
+/// Returns a message that explains why the replicas of node `id`, which is being removed, cannot
+/// move to other nodes. The message also says what the operator can do. Returns `None` if the
+/// removal is making progress.
 pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let node = status.nodes.iter().find(|node| node.id == id)?;
     let is_live = |id| status.nodes.iter().any(|n| n.id == id && n.liveness == Liveness::Live);
     let can_progress =
         |replica_move: &MoveStatus| replica_move.adding.iter().all(|replica| is_live(replica.node));
-    // Planned moves that have not started yet will start on the next tick.
+    // Replica moves that are planned but not running yet do not mean that the removal is blocked.
+    // The cluster starts them at its next periodic check.
     let move_is_imminent =
         status.moves.is_empty() && status.progress.is_some_and(|progress| progress.remaining > 0);
     let is_waiting = node.state == NodeState::Leaving && node.replica_count > 0;
@@ -166,24 +174,28 @@ fn is_active(node: &NodeStatus) -> bool {
     node.state == NodeState::Active
 }
 
-/// Returns `true` if a node was drained for a restart, and may therefore stop at any moment.
+/// Returns `true` if node `id` was drained in preparation for a restart. Such a node may stop at
+/// any moment.
 fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
     status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting)
 }
 
-/// Returns `true` if the group keeps a healthy majority when node `id` stops.
+/// Returns `true` if a majority of the Raft group's voters would still be healthy after node `id`
+/// stops.
 fn has_majority_without(status: &ClusterStatus, group: &GroupStatus, id: NodeNumber) -> bool {
     let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
     others.count() > group.voters.len() / 2
 }
 
-/// Returns `true` if the group is configured with too few voters to ever run without node `id`.
+/// Returns `true` if node `id` is a voter in a Raft group with at most 2 voters. Such a group
+/// always loses its majority when the node stops.
 fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
     group.voters.len().max(group.configured_voters) <= 2
         && group.voters.iter().any(|replica| replica.node == id)
 }
 
-/// Explains why the node `id` cannot be stopped. Returns `None` if only leaderships have to move.
+/// Returns a message that names a Raft group that would lose its majority if node `id` stopped.
+/// Returns `None` if the node only has to transfer its leaderships before it can stop.
 fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let is_at_risk = |group: &&GroupStatus| {
         !has_majority_without(status, group, id) && !always_needs_node(group, id)
@@ -201,7 +213,8 @@ fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     Some(format!("node {id} cannot be stopped yet: {name} would have no healthy majority. {cause}"))
 }
 
-/// Explains which unhealthy replica prevents node `id` from moving its own replica to another node.
+/// Returns a message if node `id` cannot leave the cluster because one of its Raft groups would
+/// have no healthy majority. The message names an unhealthy replica of that group.
 fn unhealthy_majority_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let mut hosted = status.groups.iter().filter(|group| group.healthy().any(|node| node == id));
     let group = hosted.find(|group| group.unhealthy.len() * 2 >= group.target.len())?;

@@ -294,7 +294,8 @@ impl DevLayout {
             client: ClientSection {
                 tls: ClientTls::Off,
                 websocket_url: Some(format!("ws://{}/ws", node.http)),
-                // A development cluster has no hostile clients, and benchmarks run on it.
+                // Let each frontend use all worker threads. A development cluster has no hostile
+                // clients, and a limit would slow down benchmarks.
                 frontend_cpu_share: 100,
                 ..ClientSection::with_listen(node.http)
             },
@@ -338,8 +339,9 @@ impl DevLayout {
             return init_tls::renew_if_due(&tls, clock::since_epoch())
                 .or_exit(ExitReason::DataDirectory);
         }
-        // An interrupted start left the TLS directory incomplete. Deleting it is safe, because
-        // `dev.json` shows that `dev` created it.
+        // If the TLS directory exists without `cluster.toml`, an earlier start was interrupted
+        // while creating it. Deleting the directory is safe, because `dev.json` shows that
+        // `heliograph dev` created it.
         match fs::remove_dir_all(&tls) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 let error =
@@ -363,7 +365,8 @@ impl DevLayout {
 }
 
 /// Returns the number of shards for a local cluster: one per node, and at least `REPLICAS`. More
-/// shards would only make Raft batches smaller (ADR 6).
+/// shards would bring no benefit, and each shard would write smaller batches to its Raft log (ADR
+/// 6).
 fn shard_count(nodes: usize) -> u16 {
     u16::try_from(nodes).unwrap_or(u16::MAX).max(u16::from(REPLICAS))
 }
@@ -415,8 +418,8 @@ fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
 fn assign_missing_ports(state: &mut DevState) -> Result<(), LayoutError> {
     let count = u16::try_from(state.nodes.len()).unwrap_or(u16::MAX);
     let assigned: Vec<u16> = state.nodes.iter().flat_map(DevNodeState::ports).flatten().collect();
-    // Pick extra ports, because ports that are already assigned appear free while the nodes are
-    // stopped.
+    // Pick more free ports than are missing, and skip those that a node already has. While the
+    // nodes are stopped, their ports appear to be free.
     let picked = ports::pick_free(count.saturating_mul(5)).ok_or(LayoutError::NoFreePort)?;
     let mut ports = picked.into_iter().filter(|port| !assigned.contains(port));
     for node in &mut state.nodes {
@@ -476,10 +479,11 @@ fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
     }
 }
 
-/// Serializes a generated configuration so that `cluster set` does not cause drift warnings.
+/// Serializes a generated node configuration as TOML.
 ///
-/// Cluster settings that have their default value are omitted. The others are listed in
-/// `cluster.ignore-drift`.
+/// A node warns if its file sets a cluster setting to another value than the cluster uses, for
+/// example after `cluster set`. To prevent these warnings, settings with their default value are
+/// omitted. The other settings are listed in `cluster.ignore-drift`.
 fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
     let defaults = toml::Table::try_from(LimitsSection::default())?;
     let limits = toml::Table::try_from(&config.limits)?;

@@ -24,8 +24,8 @@ const TAIL_BYTES: u64 = 8 << 10;
 /// Number of log lines to show when a node fails.
 const TAIL_LINES: usize = 8;
 
-/// The state that the supervisor requests for the node processes. It only advances from `Run`
-/// toward `Kill`.
+/// What `heliograph dev` wants its node processes to do: run, shut down or stop immediately. The
+/// value only changes in that order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DesiredState {
     /// Keep running.
@@ -84,14 +84,16 @@ impl NodeProcess {
     ) -> (u16, io::Result<ExitStatus>) {
         loop {
             tokio::select! {
-                // Check for an exit first, whatever the desired state is.
+                // Check first whether the process has exited, before handling a request to stop it.
                 biased;
                 status = self.child.wait() => return (self.id, status),
                 changed = desired_rx.changed() => {
                     let desired = *desired_rx.borrow_and_update();
-                    // Treat a dropped sender as a request to kill the process.
+                    // If the supervisor has dropped its end of the `desired_rx` channel, kill the
+                    // process as if the supervisor had requested it.
                     if changed.is_err() || desired == DesiredState::Kill {
-                        // An error means that the process has already exited.
+                        // Ignore an error from `start_kill`, which only means that the process has
+                        // already exited.
                         let _ = self.child.start_kill();
                         return (self.id, self.child.wait().await);
                     }
@@ -104,8 +106,8 @@ impl NodeProcess {
     }
 
     fn terminate(&self) {
-        // `id` returns `None` once the child is reaped, so the signal cannot reach a process that
-        // reused the pid.
+        // `Child::id` returns `None` after the exit status has been collected. SIGTERM therefore
+        // cannot reach an unrelated process that has reused the process id.
         let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
             let _ = kill_process(pid, Signal::TERM);

@@ -86,7 +86,8 @@ async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
         Some((status, body.to_bytes()))
     };
-    // The connection future completes when `exchange` drops the sender.
+    // Run the request and the HTTP connection together. The connection finishes when `exchange`
+    // ends and drops `sender`.
     let (response, _) = tokio::join!(exchange, connection);
     response
 }

@@ -174,7 +174,8 @@ impl Supervisor<'_> {
         );
         loop {
             tokio::select! {
-                // Handle signals first, then node exits, then readiness results.
+                // If several events are ready, handle a signal first, then the exit of a node
+                // process, and then the result of a readiness probe.
                 biased;
                 _ = signals.recv() => return Ok(false),
                 Some(exit) = self.processes.join_next() => {

@@ -113,7 +113,8 @@ pub(super) struct QuotaArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// A quota override from the command line. `None` selects the cluster default.
+/// The value of one quota flag on the command line. `None` stands for `default`, which makes the
+/// device use the cluster's default quota.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QuotaValue<T>(pub(super) Option<T>);
 

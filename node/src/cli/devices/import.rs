@@ -27,7 +27,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum ImportError {
-    /// The given number of devices were not imported. The details have already been printed.
+    /// Some devices were not imported, and the field holds their number. The reason for each device
+    /// has already been printed.
     #[error("rejected {0} of the devices: see the lines above")]
     Rejected(usize),
 }
@@ -116,7 +117,8 @@ fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
             bytes += entry.device.len() + entry.public_key.len() + ENTRY_OVERHEAD_BYTES;
             bytes <= MAX_BATCH_BYTES
         });
-        // Send an oversized entry in its own batch, and let the server reject it.
+        // Every batch has at least one device. A device whose entry exceeds the batch size is sent
+        // alone, and the server rejects it.
         let (batch, tail) = rest.split_at(fits.count().max(1));
         batches.push(batch);
         rest = tail;

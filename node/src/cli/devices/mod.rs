@@ -211,7 +211,8 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    // Fetching the current quota also checks that the device exists.
+    // Fetch the device's current quota and apply the command-line changes to it. The fetch fails if
+    // the device does not exist.
     let quota = args.apply(client.device(&args.device).await?.quota);
     client.set_quota(&args.device, quota).await?;
     if args.admin.output == OutputFormat::Json {

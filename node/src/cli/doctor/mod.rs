@@ -33,7 +33,7 @@ pub(crate) struct DoctorArgs {
     output: OutputFormat,
 }
 
-/// The severity of a finding.
+/// How serious the result of a `doctor` check is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Severity {
@@ -99,7 +99,8 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
         Ok(config) => {
             report(check_config(&args.config, &config));
             for deprecation in &config.deprecations {
-                let advice = "rename it when you no longer need to roll back to release 0.2";
+                let advice =
+                    "switch to the new name when you no longer need to roll back to release 0.2";
                 report(Finding::warning("configuration", deprecation.to_string(), advice));
             }
             check_drift(&config).into_iter().for_each(&mut report);
@@ -152,10 +153,12 @@ fn check_config(path: &std::path::Path, config: &Config) -> Finding {
     }
 }
 
-/// Compares the configuration with the effective cluster values that the node last recorded.
+/// Checks whether the configuration differs from the values that the cluster actually uses. The
+/// node saves those values in its data directory while it runs.
 fn check_drift(config: &Config) -> Vec<Finding> {
     const CHECK: &str = "drift";
-    // A node that has not joined a cluster has nothing to compare with.
+    // Skip the check if the node has not saved the cluster's values yet, which means that it has
+    // not joined a cluster.
     let Some(effective) = EffectiveConfig::load(&config.node.data_dir) else { return Vec::new() };
     let drift = effective.drift(config);
     if drift.is_empty() {

@@ -25,7 +25,7 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The name of the check that probes a peer.
 const PEER_CHECK: &str = "peer";
-/// The name of the check that fails when at least half of the nodes are unreachable.
+/// The name under which `doctor` reports that at least half of the cluster's nodes are unreachable.
 pub(super) const QUORUM_CHECK: &str = "quorum";
 
 pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
@@ -38,7 +38,8 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
             check_port_free(key, address)
         });
     }
-    // An unusable certificate was already reported with the configuration.
+    // Probing the peers requires this node's certificate. If it cannot be loaded, stop silently,
+    // because the configuration check has already reported the error.
     let Ok(identity) = serve::load_identity(config) else { return };
     let cluster_id = ClusterFile::from(config).cluster_id;
     let members = &config.cluster.members;
@@ -52,7 +53,8 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     };
     let failed = findings.iter().filter(|finding| finding.severity != Severity::Ok).count();
     findings.into_iter().for_each(&mut report);
-    // Before the first start it is normal that the other nodes are down.
+    // Report a lost quorum only if this node is running. Before a cluster's first start, it is
+    // normal that the other nodes are down.
     if is_running && failed * 2 >= members.len() {
         report(Finding::error(
             QUORUM_CHECK,
@@ -118,7 +120,8 @@ fn check_port_free(key: &str, address: SocketAddr) -> Finding {
     }
 }
 
-/// Checks both paths to a peer: QUIC for all traffic, and TCP for the tripwire.
+/// Checks that a peer is reachable over both QUIC and TCP. QUIC carries all traffic. Nodes keep an
+/// idle TCP connection only to detect a crash quickly.
 async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: &str) -> Finding {
     let addresses = match tokio::net::lookup_host(name).await {
         Ok(addresses) => addresses,
@@ -131,8 +134,8 @@ async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: 
     for address in addresses {
         match probe(identity, cluster_id, NodeId(node), address).await {
             Ok(()) => return probe_tripwire(node, address).await,
-            // Keep a rejection, because it is more informative than a timeout at another address of
-            // the same host.
+            // If the peer rejected the handshake at an earlier address, keep that error. It is more
+            // informative than a timeout at another address of the same host.
             Err(_) if matches!(failure, ProbeError::Rejected(_)) => {}
             Err(error) => failure = error,
         }

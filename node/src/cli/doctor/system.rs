@@ -108,7 +108,7 @@ fn measure_fsync_latency(dir: &Path) -> io::Result<Duration> {
         Ok(samples[FSYNC_SAMPLES / 2])
     };
     let result = measure();
-    // Ignore errors, because the file may never have been created.
+    // Remove the test file. Ignore errors, because creating the file may have failed.
     let _ = fs::remove_file(&path);
     result
 }

@@ -33,9 +33,11 @@ use crate::{
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 /// The file that holds the token for the admin API.
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// The file stem of the CA that signs peer certificates.
+/// The file name, without `.crt` or `.key`, of the CA that signs the certificates for connections
+/// between nodes.
 pub(crate) const CLUSTER_CA: &str = "cluster-ca";
-/// The file stem of the CA that signs the certificates for client ports.
+/// The file name, without `.crt` or `.key`, of the CA that signs the certificates that nodes
+/// present to clients.
 pub(crate) const CLIENT_CA: &str = "client-ca";
 
 /// Time before expiry, in seconds, at which `renew_if_due` renews the certificates.
@@ -78,7 +80,8 @@ pub(crate) enum InitTlsError {
     ParseCertificate(#[from] ParseCertificateError),
 }
 
-/// Returns the file stems of a node's peer certificate and HTTPS certificate.
+/// Returns the file names, without extension, of a node's two certificates: the one for connections
+/// between nodes, and the one for HTTPS.
 pub(crate) fn node_file_stems(id: u16) -> [String; 2] {
     [format!("node-{id}"), format!("node-{id}-https")]
 }
@@ -200,7 +203,8 @@ pub(crate) fn read_cluster_file(dir: &Path) -> Result<ClusterFile, InitTlsError>
         .map_err(|source| InitTlsError::InvalidClusterFile { path, source })
 }
 
-/// A function that writes a certificate and its key to a directory, under the given file stem.
+/// A function that writes a certificate and its private key to a directory. The string argument is
+/// the file name without extension.
 type WritePair = fn(&Path, &str, &CertifiedKeyPem) -> Result<(), InitTlsError>;
 
 fn sign_nodes(

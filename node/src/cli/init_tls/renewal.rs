@@ -72,8 +72,8 @@ fn list_node_ids(dir: &Path) -> Result<Vec<u16>, InitTlsError> {
     Ok(ids)
 }
 
-/// Replaces a key and then its certificate. If the command is interrupted between the two writes,
-/// it must be run again.
+/// Overwrites a private key file, and then the matching certificate file. If `init-tls` is
+/// interrupted between the two writes, the files do not match and the command must be run again.
 fn replace_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), InitTlsError> {
     let (key, certificate) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.crt")));
     fs_util::write_atomic(&key, pair.key.as_bytes(), FileMode::Private).map_err(io_error(&key))?;

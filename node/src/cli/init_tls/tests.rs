@@ -220,7 +220,8 @@ fn handshakes_succeed_at_every_ca_rotation_step() {
         handshake(&configs, &node_dns_name(NodeId(1), CLUSTER_ID)).unwrap();
         handshake(&client_port_configs(dir.path(), "node-1-https"), "localhost").unwrap();
     };
-    // An interrupted CA rotation must be safe to run again.
+    // Start the CA rotation twice, as an operator would after an interruption. TLS handshakes must
+    // still succeed after each run.
     for _ in 0..2 {
         renewal::rotate_cas(dir.path(), clock::since_epoch()).unwrap();
         assert_handshakes_succeed();

@@ -24,7 +24,7 @@ pub(super) enum MeshCommand {
     Refund(RefundArgs),
     /// Show the delivery status of a web user's message, without its content
     Message(MessageArgs),
-    /// List plan orders that are unsettled or overpaid
+    /// List orders for subscription plans whose payment is incomplete or too high
     Orders(ListArgs),
     /// List webhooks whose deliveries are failing
     Webhooks(ListArgs),

@@ -98,7 +98,8 @@ fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
         ("mqtt.tls_enabled", tls),
         ("mqtt.encryption_enabled", on.clone()),
         ("mqtt.enabled", on.clone()),
-        // This setting lets acknowledgements reach the relay over MQTT.
+        // This radio setting allows Meshtastic acknowledgments to be forwarded over MQTT, so that
+        // they reach the relay.
         ("lora.config_ok_to_mqtt", on.clone()),
         // By default, radios in European regions drop all packets that arrive over MQTT.
         ("lora.ignore_mqtt", "false".to_owned()),

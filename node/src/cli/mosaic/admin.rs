@@ -61,7 +61,8 @@ pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> 
     Ok(())
 }
 
-/// Approves or declines records that await moderation.
+/// Approves the given Mosaic records, which are waiting for a moderator's decision. Declines them
+/// instead if `approve` is `false`.
 pub(super) async fn moderate(
     admin: &AdminArgs,
     records: &[Reference],

@@ -36,7 +36,7 @@ pub(super) enum MosaicCommand {
         /// File that holds your secret key, created if it does not exist
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
-        /// Public key of a user to notify (repeatable)
+        /// Public key of a user to notify about the post; repeat the flag to notify several users
         #[arg(long, value_name = "KEY")]
         notify: Vec<PublicKey>,
         /// Id of the record to reply to (moref0…), whose author is notified
@@ -122,7 +122,7 @@ pub(super) enum MosaicCommand {
         /// Reason to show in the list of hidden items
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Also delete the stored data permanently
+        /// Permanently delete the records or the blob, in addition to hiding them
         #[arg(long)]
         remove: bool,
         /// Public key of a user (mopub0…), record id (moref0…) or blob hash
@@ -162,7 +162,8 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Decline replies that await moderation, leaving them visible only to the notified users
+    /// Decline replies that await moderation; a declined reply is not made public, but the users
+    /// that it notifies can still read it
     Decline {
         /// Record ids (moref0…)
         #[arg(value_name = "ID", required = true)]
@@ -171,9 +172,9 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List stored records and blobs by key and kind, largest first
+    /// Show how much data is stored for each public key and kind of record or blob, largest first
     Usage {
-        /// The data to list.
+        /// Filters that select the records and blobs to list.
         #[command(flatten)]
         selector: SelectorArgs,
         /// Maximum number of rows to print; 0 prints all
@@ -186,8 +187,9 @@ pub(super) enum MosaicCommand {
     /// Permanently remove stored records and blobs by key, kind and age
     #[command(
         group = ArgGroup::new("selection").args(["key", "kind", "older_than"]).required(true).multiple(true),
-        after_help = "Key schedules are kept unless --kind names them (000000000001000e). The data \
-        of added users is kept unless --key names the user."
+        after_help = "Key schedules (records that authorize a user's subkeys) are removed only with \
+             --kind 000000000001000e. The data of a user that an operator has added is removed \
+             only if --key names that user."
     )]
     Prune {
         /// The data to remove.
@@ -208,7 +210,8 @@ pub(super) enum MosaicCommand {
     },
 }
 
-/// The conditions that select stored data. An item must meet all of them.
+/// Command-line filters for stored Mosaic records and blobs. A record or blob is selected only if
+/// it matches every filter that is given.
 #[derive(Debug, Args)]
 pub(super) struct SelectorArgs {
     /// Author or uploader (mopub0…), or "anonymous" for blobs uploaded without a key

@@ -21,7 +21,8 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Publishes the user's server list, with the connected server first.
+/// Publishes the list of Mosaic servers that the user uses. The server that this command connects
+/// to becomes the first entry.
 pub(super) async fn publish_server_list(
     args: &ServerArgs,
     secret_key: &SecretKey,
@@ -35,7 +36,8 @@ pub(super) async fn publish_server_list(
     let roles = roles.iter().copied().collect();
     let servers: Vec<ServerUsage> =
         [ServerUsage { server, roles }].into_iter().chain(others).collect();
-    // Use the current time, because the sequence number must increase with each update.
+    // Each new version of the server list must have a higher sequence number than the last. Use the
+    // current time as that number.
     let seq = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
     let payload =
         Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))

@@ -35,7 +35,8 @@ use crate::{
     signals::Signals,
 };
 
-/// The id used for every query. A constant is enough, because only one query runs at a time.
+/// The id that this client gives to every Mosaic query. The ids need not differ, because the client
+/// runs only one query at a time.
 const QUERY_ID: [u8; 2] = [1, 0];
 /// Maximum time to wait for the result of a record submission.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -68,8 +68,9 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     let (mut accepted, mut rejected) = (0_u64, 0_u64);
     let mut input =
         std::fs::File::open(file).with_context(context).or_exit(ExitReason::Configuration)?;
-    // Import key schedules first, because records signed by a subkey are valid only after a
-    // schedule authorizes that subkey.
+    // Read the file twice, and import key schedules in the first pass. A key schedule is a record
+    // that authorizes a user's subkeys. A record signed by a subkey is valid only after that
+    // authorization.
     for is_schedule in [true, false] {
         let rewound = input
             .rewind()

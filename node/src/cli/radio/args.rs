@@ -10,8 +10,8 @@ pub(crate) struct RadioArgs {
     /// Name of the radio; each name has its own identity
     #[arg(long, value_name = "NAME", default_value = "Radio")]
     pub(super) name: String,
-    /// Number of radios to simulate; the first is the gateway, and the others are reached through
-    /// it
+    /// Number of radios to simulate; the first radio connects to the cluster as a gateway and
+    /// forwards messages for the others
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(super) nodes: usize,
     /// Text to send as an automatic reply to every message

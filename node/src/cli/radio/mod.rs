@@ -137,8 +137,8 @@ fn spawn_stdin_reader() -> mpsc::Receiver<String> {
 /// The state of the simulated radio's terminal interface.
 struct RadioConsole {
     auto_reply: Option<String>,
-    /// The index of the radio that received the last message, and the sender's node number and
-    /// name.
+    /// Where a typed reply goes: the index of the simulated radio that received the last message,
+    /// and the Meshtastic node number and name of that message's sender.
     last_sender: Option<(usize, NodeNum, String)>,
     /// The kind of peer that the radio connects to, "bridge" or "node", for use in messages.
     upstream: &'static str,

@@ -52,7 +52,8 @@ impl RadioSetup {
     pub(super) fn from_args(args: &RadioArgs) -> Result<Self, ExitError> {
         let dir = &args.data_dir;
         let (mqtt_urls, http_url) = match (&args.listen, args.url.is_empty()) {
-            // With `--listen`, the bridge connects to the cluster, so the radio needs no MQTT URL.
+            // With `--listen`, `heliograph-bridge` connects to the cluster on behalf of the
+            // simulated radio, so the radio needs no MQTT URL.
             (Some(_), _) => {
                 (Vec::new(), endpoints_from_dev(dir).ok().and_then(|(_, http_url)| http_url))
             }

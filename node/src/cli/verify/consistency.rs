@@ -1,6 +1,7 @@
-//! Checks each group's log, state and snapshots against each other.
+//! Checks that the Raft log, the applied state and the snapshots of each Raft group are consistent
+//! with each other.
 //!
-//! Checksums cannot detect a file that is missing entirely, but these checks can.
+//! These checks detect a file that is missing entirely, which checksums cannot do.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use heliograph_storage::{GroupId, RecoveryReport, SnapshotReport, StateInspectio
 
 use super::report::{Finding, Report};
 
-/// Compares the log range of each group with the applied indexes of its state and snapshot.
+/// Checks each Raft group for missing log entries. Compares the first and last index of the group's
+/// log with the last index that its state and its snapshot contain.
 pub(super) fn check_groups(
     state: Option<&StateInspection>,
     log: &RecoveryReport,
@@ -22,7 +24,8 @@ pub(super) fn check_groups(
         applied_index(finding.applied.as_ref()?)
     };
     let snapshot = |group: GroupId| {
-        // Only the newest snapshot is considered, even if it is corrupt.
+        // Use only the group's newest snapshot. If that snapshot is corrupt, treat the group as
+        // having none instead of using an older one.
         let newest = snapshots.iter().rev().find(|finding| finding.group == group)?;
         applied_index(newest.result.as_ref().ok()?)
     };

@@ -44,7 +44,7 @@ enum VerifyError {
     /// Corruption was found. The details have already been printed.
     #[error("found corruption in {}: see the report above", plural(count, "place"))]
     Corrupt {
-        /// The number of findings.
+        /// The number of places in the data directory where corruption was found.
         count: usize,
     },
 }
@@ -116,8 +116,8 @@ impl Verifier<'_> {
         Ok(report)
     }
 
-    /// Checks a temporary copy of the state store. Returns `None` if the store is missing or too
-    /// corrupt to open.
+    /// Checks the node's state store (its sled database) for corruption, using a temporary copy.
+    /// Returns `None` if the store is missing, or is so corrupt that it cannot be opened.
     fn verify_state(&self, report: &mut Report) -> Result<Option<StateInspection>, ExitError> {
         let state_dir = self.dir.join("state");
         if !state_dir.is_dir() {
@@ -171,7 +171,8 @@ impl Verifier<'_> {
                 .collect();
             report.add(Finding::corrupt_log(corruption, &groups));
         }
-        // Report the corrupt groups whose file has no entry in `log.corruptions`.
+        // The loop above reported the log files in `log.corruptions`. Also report each Raft group
+        // whose log is corrupt in a file that is not in that list.
         for (group, corruption) in &log.corrupt_groups {
             if !log.corruptions.iter().any(|other| other.path == corruption.path) {
                 report.add(Finding::corrupt_log(corruption, &[*group]));
@@ -256,8 +257,8 @@ fn copy_to_temp_dir(
 struct Progress(ProgressBar);
 
 impl Progress {
-    /// Creates a progress bar for reading `files`. The state store counts twice, because it is
-    /// copied and then read.
+    /// Creates a progress bar whose length is the total size of `files`. Files under `state/` count
+    /// twice, because they are first copied and then read.
     fn new(files: &BTreeMap<PathBuf, u64>) -> Self {
         let bytes = |(path, bytes): (&PathBuf, &u64)| match path.starts_with("state") {
             true => bytes * 2,

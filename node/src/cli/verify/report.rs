@@ -16,12 +16,14 @@ use crate::data_dir::DataDirError;
 
 use crate::cli::console::plural;
 
-/// The remedy for a corrupt state store, which the node rebuilds at startup.
+/// The advice that `verify` prints for a corrupt state store (the node's sled database). The node
+/// rebuilds that store at startup.
 const REBUILD_REMEDY: &str = "start the node, which moves state/ aside and rebuilds it from the snapshots and the log; \
      check this disk";
-/// The remedy for corruption that prevents a replica from voting until it is re-seeded.
-const RESEED_REMEDY: &str = "start the node, which re-seeds these replicas from its peers if a majority of each group \
-     is intact; check this disk";
+/// The advice that `verify` prints when a replica is too corrupt to vote. The node must discard the
+/// replica and copy it again from other nodes.
+const RESEED_REMEDY: &str = "start the node, which re-seeds these replicas (copies them again from other nodes) if a \
+     majority of each Raft group is intact; check this disk";
 
 /// One instance of corruption in the data directory.
 #[derive(Debug, Serialize)]
@@ -31,15 +33,16 @@ pub(super) struct Finding {
     /// The byte offset of the corruption, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
-    /// The names of the affected groups. Empty if the finding affects no group or all groups.
+    /// The names of the Raft groups that the corruption affects. Empty in two cases: no group is
+    /// affected, or all groups are.
     groups: Vec<String>,
-    /// A description of the corruption.
+    /// A description of what is corrupt in the file, for the operator.
     #[serde(rename = "what")]
     problem: String,
-    /// The consequence for the node.
+    /// A description of how the corruption affects the node.
     #[serde(rename = "means")]
     impact: &'static str,
-    /// The action that the operator should take.
+    /// A description of what the operator should do to repair the corruption.
     #[serde(rename = "do")]
     remedy: &'static str,
 }
@@ -71,7 +74,8 @@ impl Finding {
         }
     }
 
-    /// Creates a finding for one group's corrupt rows in the state store.
+    /// Creates the report entry for a Raft group that has corrupt rows in the node's state
+    /// database.
     pub(super) fn corrupt_rows(group: GroupId, error: &Error) -> Self {
         Self {
             path: "state/db".into(),
@@ -83,15 +87,18 @@ impl Finding {
     /// Creates a finding for corruption in a Raft log file.
     pub(super) fn corrupt_log(corruption: &Corruption, groups: &[GroupId]) -> Self {
         let impact = match groups {
-            [] => "the corrupt data is no longer needed",
-            _ => "these replicas lost acknowledged log entries and cannot vote",
+            [] => "the node no longer needs the corrupt part of the log",
+            _ => {
+                "the replicas of these groups lost Raft log entries that they had acknowledged, \
+                 so they cannot vote"
+            }
         };
         let remedy = if groups.is_empty() { "check this disk" } else { RESEED_REMEDY };
         let finding = Self::new(&corruption.path, groups, corruption.reason.to_owned());
         Self { offset: Some(corruption.offset), impact, remedy, ..finding }
     }
 
-    /// Creates a finding for a corrupt snapshot file.
+    /// Creates the report entry for a corrupt Raft snapshot file.
     pub(super) fn corrupt_snapshot(snapshot: &SnapshotReport, error: &Error) -> Self {
         let (offset, problem) = match error {
             Error::Corruption { offset, reason, .. } => (Some(*offset), (*reason).to_owned()),
@@ -99,26 +106,29 @@ impl Finding {
         };
         Self {
             offset,
-            impact: "the snapshot cannot be used to seed peers or to rebuild the state",
+            impact: "the snapshot cannot be sent to other nodes or used to rebuild this node's state",
             remedy: "start the node, which writes a new snapshot if its state is intact and \
                  otherwise re-seeds from its peers; check this disk",
             ..Self::new(&snapshot.path, &[snapshot.group], problem)
         }
     }
 
-    /// Creates a finding for a gap between the applied state and the first log entry.
+    /// Creates the report entry for missing Raft log entries between the last applied entry and the
+    /// first entry that the log still holds.
     pub(super) fn log_gap(group: GroupId, purged: u64, applied: u64) -> Self {
         let problem = format!(
-            "the log starts after entry {purged}, but the state and snapshot end at entry \
-                 {applied}"
+            "the Raft log starts after entry {purged}, but the applied state and the snapshot \
+             only include entries up to {applied}"
         );
         Self {
-            impact: "the entries in between are lost, so this replica cannot vote",
+            impact: "the log entries between the applied state and the start of the log are lost, \
+                 so this replica cannot vote",
             ..Self::new("snapshots", &[group], problem)
         }
     }
 
-    /// Creates a finding for a log that ends before the applied index.
+    /// Creates the report entry for a Raft log that ends before the last entry that was applied to
+    /// the state.
     pub(super) fn truncated_log(group: GroupId, last: u64, applied: u64) -> Self {
         let problem = format!(
             "the log ends at entry {last}, but the state was applied up to entry {applied}"
@@ -129,10 +139,13 @@ impl Finding {
         }
     }
 
-    /// Creates a finding for purged log entries that no intact snapshot covers.
+    /// Creates the report entry for a Raft group whose old log entries were deleted, although no
+    /// intact snapshot contains them.
     pub(super) fn missing_snapshot(group: GroupId, purged: u64) -> Self {
-        let problem =
-            format!("no intact snapshot covers entry {purged}, up to which the log was purged");
+        let problem = format!(
+            "the Raft log entries up to {purged} were deleted, but no intact snapshot \
+                 contains entry {purged}"
+        );
         Self {
             impact: "the state store holds this node's only copy of the data",
             remedy: "start the node, which writes a new snapshot from its state",
