@@ -63,7 +63,7 @@ fn run_writes(dir: &Path) {
     write_file(&dir.join("sub/left"), "later");
     sync_dir(&dir.join("sub"));
     sync_dir(dir);
-    // These directory changes happen after the last directory sync.
+    // Create, rename and delete files without syncing their directories afterward.
     write_file(&dir.join("nameless"), "synced").sync_all().unwrap();
     fs::rename(dir.join("sub/synced"), dir.join("sub/renamed")).unwrap();
     fs::remove_file(dir.join("kept")).unwrap();
@@ -73,7 +73,7 @@ fn run_writes(dir: &Path) {
     let file = File::options().write(true).open(dir.join("cut")).unwrap();
     file.set_len(1).unwrap();
     file.sync_all().unwrap();
-    // The last write is the one that a power cut may tear.
+    // Write this file last, because a simulated power cut may keep only a part of the last write.
     let file = File::options().write(true).open(dir.join("torn")).unwrap();
     file.write_all_at(&[b'x'; TORN_WRITE_BYTES], 0).unwrap();
 }
@@ -145,8 +145,9 @@ fn power_cut_preserves_only_synced_data() -> Result<()> {
     assert_content("old", Some("old"));
     assert_content("cut", Some("c"));
     assert_content("torn", Some(""));
-    // The power cut clears the shadow directory, so the library starts afresh from the surviving
-    // data.
+    // The fault library keeps the data that would survive a power cut in a shadow directory. The
+    // power cut must empty that directory, so that the library starts again from the surviving
+    // files.
     ensure!(fs::read_dir(&disk.shadow_dir)?.next().is_none());
     Ok(())
 }

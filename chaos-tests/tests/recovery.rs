@@ -127,7 +127,8 @@ impl MailboxFiller {
         Ok(Self { devices, batch: 0 })
     }
 
-    /// Sends `messages` messages through the two nodes that stay up.
+    /// Sends `messages` messages to fill the mailboxes. Uses only the two nodes that the test never
+    /// stops.
     async fn fill(&mut self, cluster: &LocalCluster, messages: u64) -> Result<()> {
         self.batch += 1;
         let content = "A".repeat(CONTENT_BYTES as usize);
@@ -157,12 +158,13 @@ impl MailboxFiller {
     }
 }
 
-/// A fault and the action that recovers from it.
+/// A test case: the faults to inject into a node, and the action that lets the node recover.
 struct Case {
     name: &'static str,
     faults: fn() -> Vec<Fault>,
     recovery: fn() -> Fault,
-    /// Whether recovery starts a new process, which resets the node's counters.
+    /// Whether the node's process is restarted during recovery. A restart resets the node's I/O and
+    /// metric counters.
     restarts_process: bool,
     data_loss: DataLoss,
 }
@@ -233,8 +235,8 @@ const POWER_LOSS: Case = Case {
 
 /// Overwrites a few bytes in the middle of the stopped node's fullest log segment.
 ///
-/// Also deletes the segment's outline file. Otherwise only a later scrub would find the corruption,
-/// not the startup check.
+/// Also deletes the segment's outline file, which lets a starting node skip reading the segment.
+/// The node then finds the corruption at startup instead of in a later background scan.
 fn corrupt_log(cluster: &LocalCluster) -> Result<()> {
     let mut fullest = None;
     for entry in fs::read_dir(cluster.node(NODE)?.data_dir.join("log"))? {
@@ -331,8 +333,8 @@ async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
         recovered.inspect_err(|_| scenario.cluster.keep_logs())?;
     }
     scenario.compare_replicas().await?;
-    // The workload sends too few messages for the full history check, so check only for loss and
-    // rejections.
+    // This workload sends too few messages for the full check of the delivery history. Check only
+    // that no message was lost and no request was rejected.
     let (_, report) = scenario.finish(&EXPECTATION).await?;
     ensure!(report.missing == 0 && report.rejections.is_empty(), "{report:?}");
     Ok(())

@@ -92,7 +92,8 @@ async fn wait_until_accepts<P: Publisher>(publisher: &P, mailbox: u32, start: In
     retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            // Process available responses before sending another probe.
+            // With `biased`, the loop handles responses that have arrived before it sends another
+            // probe message.
             biased;
             Some(response) = responses.next() => {
                 // Ignore rejections and errors, because another probe follows.

@@ -129,7 +129,8 @@ fn spawn_senders<P: Publisher>(
         let sender = LoadSender { number, senders, publisher, stats, mailboxes, filler };
         match plan.mode {
             LoadMode::ClosedLoop(in_flight) => {
-                // The first senders each take one extra message if the division has a remainder.
+                // Divide the messages in flight among the senders. If there is a remainder, the
+                // first senders each take one more message.
                 let window = in_flight / senders + u32::from(number < in_flight % senders);
                 tasks.spawn(sender.run_closed_loop(window));
             }
@@ -218,7 +219,8 @@ impl<P: Publisher> LoadSender<P> {
         let numbers = (u64::from(self.number)..).step_by(self.senders as usize);
         let mut responses = FuturesUnordered::new();
         for (sent, number) in (0..).zip(numbers) {
-            // Once the window is full, wait for a response before sending the next message.
+            // When `window` messages are in flight, wait for a response before sending the next
+            // message.
             if sent >= window {
                 let Some((sent, response)) = responses.next().await else { break };
                 self.stats.record_response(sent, response?);

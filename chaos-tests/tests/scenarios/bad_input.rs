@@ -342,7 +342,7 @@ async fn check_invalid_frames(node: SocketAddr, device: &Device) -> Result<()> {
             other => anyhow::bail!("{frame}: {other:?}"),
         }
     }
-    // The connection is still usable after the errors.
+    // The WebSocket must still accept a valid message after the invalid frames.
     let id = format!("alive-{}", node.port());
     let frame = json!({"type": "message", "recipient_id": "r", "content": "AA==",
         "message_id": id});

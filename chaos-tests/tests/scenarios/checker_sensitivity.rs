@@ -29,8 +29,8 @@ const EXPECTATION: Expectation =
 /// Another client sends a message that is not part of the workload.
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_lost_and_forged_messages() -> Result<()> {
-    // Each priority needs messages after the stolen ones, or no gap would show. One recipient of
-    // each kind is enough.
+    // The checker sees a gap in the sequence numbers only if later messages of the same priority
+    // follow the stolen messages. One recipient of each kind is enough for this test.
     let config = WorkloadConfig {
         mailboxes: 4,
         send_interval: Duration::from_millis(125),
@@ -70,7 +70,7 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
         matches!(finding, Anomaly::Unexpected { mailbox: MailboxNumber(1), .. })
     };
     ensure!(verdict.anomalies().any(is_forged), "{verdict}");
-    // No other mailbox may lose messages.
+    // Only mailbox 0, from which messages were stolen, may be reported as having lost messages.
     let untouched = verdict.anomalies().all(|finding| {
         !matches!(finding, Anomaly::Lost { mailbox: MailboxNumber(number), .. } if *number > 0)
     });
@@ -78,7 +78,7 @@ async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     Ok(())
 }
 
-/// Maximum number of messages removed from the victim's mailbox.
+/// Maximum number of messages that the simulated attacker removes from the victim's mailbox.
 const MAX_STOLEN_MESSAGES: usize = 3;
 
 async fn steal_messages(attacker: &mut RestClient, victim: &str) -> Result<usize> {

@@ -18,7 +18,8 @@ use crate::support::read_metric;
 /// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Long enough for every leader to check for expired data twice.
+/// Time to wait for data to expire. It is long enough for every leader to check for expired data
+/// twice.
 const EXPIRY_DELAY: Duration = Duration::from_millis(2_500);
 const NODES: [u16; 3] = [1, 2, 3];
 const DAY_SECONDS: i64 = 24 * 60 * 60;

@@ -67,7 +67,8 @@ enum Corruption {
     BitFlip,
     /// Removes the end of the file.
     Truncation,
-    /// Replaces one page with an older version of that page.
+    /// Replaces one page of the file with an older version of that page, as if the disk had lost a
+    /// write.
     StalePage,
 }
 
@@ -152,7 +153,8 @@ fn corrupt_bytes(
         Corruption::BitFlip => *content.get_mut(offset)? ^= 0x20,
         Corruption::Truncation => content.truncate(offset),
         Corruption::StalePage => {
-            // Parts of the file that were not yet written contained zeros.
+            // Pad the older version of the file with zeros, because the parts written since then
+            // contained zeros before.
             let mut before = before.to_vec();
             before.resize(original.len(), 0);
             // Restore at most half of a small file. Restoring all of it would give a valid older
@@ -218,7 +220,7 @@ fn corrupt_file(
     for (path, original) in kind.files(data_dir)? {
         let old_version = find_old_version(before, &path);
         if snapshot_group(&path).is_some() && old_version.is_none_or(|(before, _)| before == path) {
-            continue; // There is no older snapshot to restore from.
+            continue; // This snapshot has no older version to copy a page from.
         }
         for sixteenths in OFFSET_SIXTEENTHS {
             let old_version = old_version.map_or(&[][..], |(_, content)| content);
@@ -353,7 +355,8 @@ async fn corrupt_stopped_node(
     scenario.inject(Fault::Stop { node: NODE }).await?;
     let unrepaired = find_harmful_corruption(&scenario.cluster)?;
     ensure!(unrepaired.is_empty(), "earlier corruption was not repaired: {unrepaired:?}");
-    // Corrupt the chunk first, while the rows that reference it are still intact.
+    // Corrupt the blob chunk before the other file, while the stored rows that refer to the chunk
+    // are still intact.
     let chunk = corrupt_blob_chunk(&scenario.cluster, corruption)?;
     let path = corrupt_file(&scenario.cluster, kind, corruption, before)?;
     let log_offset = fs::read(&log)?.len();
@@ -411,7 +414,8 @@ async fn corruption_in_each_file_kind_is_detected_and_repaired() -> Result<()> {
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     let config = WorkloadConfig { parked_blobs: 4, ..WorkloadConfig::light() };
     let mut scenario = Scenario::start(options, config).await?;
-    // Stale pages are restored from the file contents captured here.
+    // Save the current file contents. The test later copies pages from them to simulate writes that
+    // the disk lost.
     let mut before = wait_for_files(&scenario.cluster.node(NODE)?.data_dir.clone()).await?;
     for round in 0..run.rounds as usize {
         for (number, corruption) in CORRUPTIONS.into_iter().enumerate() {

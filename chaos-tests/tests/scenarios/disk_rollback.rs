@@ -74,7 +74,9 @@ impl Fixture {
         }
     }
 
-    /// Follows the runbook for node 1, and checks that Bob receives each of the 42 messages once.
+    /// Runs `heliograph cluster salvage` for node 1 as the runbook describes, to recover the
+    /// messages from its diverged replica. Checks that Bob then receives each of the 42 messages
+    /// once.
     async fn salvage_and_receive(&mut self) -> Result<()> {
         for _ in 0..2 {
             self.cluster.run_cluster_command(&["salvage", "1"]).await?;
@@ -121,7 +123,8 @@ async fn messages_lost_to_stale_majority_are_salvaged() -> Result<()> {
 }
 
 async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
-    // Node 3 stops first, so it never sees node 2 run after the copy.
+    // Stop node 3 first. It then never sees node 2 run after node 2's disk is copied, so it cannot
+    // detect the later rollback to that copy.
     fixture.cluster.stop_node(3).await?;
     fixture.cluster.kill(&[2]).await?;
     fixture.cluster.snapshot_disk(2)?;
@@ -137,7 +140,8 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.wait_ready(1).await?;
     ensure!(fixture.cluster.status().await?.health != "healthy");
 
-    // The quarantined copy of the diverged replica passes verification and survives a restart.
+    // Node 1 keeps a copy of its diverged replica in quarantine. That copy must pass
+    // `heliograph verify` and must survive a restart.
     fixture.cluster.stop_node(1).await?;
     let mut verify = Command::new(fixture.cluster.initial_binary()?);
     let verified = verify.arg("verify").arg(&fixture.cluster.node(1)?.data_dir).output()?;

@@ -37,8 +37,8 @@ async fn accepted_messages_survive_power_cuts_on_all_replicas() -> Result<()> {
     }
     for _ in 0..run.rounds {
         for nodes in [vec![run.rng.random_range(1..=3)], vec![1, 2, 3]] {
-            // Cut at a random time, which may fall between checkpoints, during a snapshot, or
-            // during a segment rollover.
+            // Cut the power after a random delay. The power cut may then happen between
+            // checkpoints, during a snapshot, or while the log switches to a new segment.
             scenario.run_traffic(Duration::from_millis(run.rng.random_range(500..4000))).await?;
             let unsynced = UnsyncedWrites::ALL[run.rng.random_range(0..UnsyncedWrites::ALL.len())];
             let seed = run.rng.random();

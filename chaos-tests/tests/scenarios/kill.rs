@@ -59,7 +59,8 @@ async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()
     scenario.inject(kill(&[1])).await?;
     scenario.run_traffic(OBSERVATION_WINDOW).await?;
     scenario.inject(restart(&[1])).await?;
-    // Node 1 must now form a quorum with either of the other nodes.
+    // Kill nodes 2 and 3 in turn. Each time, the restarted node 1 must form a quorum with the node
+    // that remains.
     for node in [2, 3] {
         scenario.inject(kill(&[node])).await?;
         scenario.run_traffic(Duration::from_secs(3)).await?;
@@ -77,7 +78,8 @@ async fn killing_all_nodes_at_once_loses_nothing() -> Result<()> {
     // Availability is not required without a quorum, but traffic must resume once the quorum is
     // back.
     let expectation = Expectation { window: Duration::from_secs(60), ..EXPECTATION };
-    // Test first with an unread backlog, then with active recipients.
+    // Kill all nodes twice: first while no recipient has read its messages, and then while the
+    // recipients are reading.
     scenario.run_traffic(Duration::from_secs(3)).await?;
     for round in 0..2 {
         scenario.inject(kill(&[1, 2, 3])).await?;

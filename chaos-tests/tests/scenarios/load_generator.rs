@@ -81,7 +81,8 @@ async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> 
     run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
 }
 
-/// The benchmark stores more messages per mailbox than the quota for unregistered ids allows.
+/// Checks that the benchmark can store more messages in a mailbox than the quota for unregistered
+/// device ids would allow.
 #[tokio::test(flavor = "multi_thread")]
 async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<()> {
     let spec = ClusterSpec {

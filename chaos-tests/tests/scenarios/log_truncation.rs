@@ -17,8 +17,8 @@ use crate::support::{assert_passed, wait_for_not_ready};
 
 const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(90), Duration::from_secs(30));
-/// Time for which the two incomplete nodes run alone. It exceeds the maximum election timeout of 4
-/// s. The simulation tests cover longer periods.
+/// Time for which the two nodes with incomplete logs run without the third node. It exceeds the
+/// maximum election timeout of 4 s. The simulation tests cover longer periods.
 const ELECTION_WAIT: Duration = Duration::from_secs(6);
 
 /// A function that destroys a file's content from a given offset onward.

@@ -183,7 +183,8 @@ async fn connected_device_receives_messages_and_ephemeral_frames() -> Result<()>
         let received = next_message(&mut bob_socket).await?;
         ensure!(received.message_id == id && received.seq == i + 1, "{received:?}");
     }
-    // Early Pongs do not delete messages: REST returns them until Bob acknowledges them.
+    // A WebSocket Pong that the client sends early does not count as an acknowledgment. The REST
+    // API must return the messages until Bob acknowledges them.
     let ids: Vec<_> = fetch_pending(nodes[0], &bob, 0)
         .await?
         .into_iter()

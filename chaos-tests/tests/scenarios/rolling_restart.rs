@@ -33,7 +33,8 @@ const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
-    // Clients switch nodes only when their node stops.
+    // Disable regular switching between nodes, so that a client moves to another node only when its
+    // node stops.
     let config = WorkloadConfig { messages_per_node: u32::MAX, ..WorkloadConfig::light() };
     let options =
         ClusterOptions::three_nodes_with_faulty_disks("rolling", RunParams::from_env(1).seed);

@@ -15,13 +15,13 @@ use crate::support::{
     device::{Connection, Device, WINDOW},
 };
 
-/// Number of messages in flight per round.
+/// Number of messages that are sent concurrently in each round of the test.
 const IN_FLIGHT: usize = 128;
 /// Number of mailboxes, spread over all shards. Most messages enter at a different node than the
 /// one their recipient uses.
 const MAILBOXES: usize = 16;
-/// Number of measured rounds. One unmeasured round runs first, so that tables and buffers reach
-/// their full size.
+/// Number of rounds in which allocations are counted. One uncounted round runs first, so that
+/// tables and buffers reach their full size.
 const ROUNDS: usize = 8;
 
 /// Allocation budget per message, including all three nodes, the simulated disks and network, and
@@ -76,7 +76,8 @@ impl Traffic {
                 .collect();
             connection.session.acknowledge(&items);
         }
-        // Wait out the delay for which acknowledgments are batched before replication.
+        // Nodes collect acknowledgments for a short time before replicating them. Wait until that
+        // time has passed.
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 

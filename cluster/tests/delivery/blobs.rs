@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// Delay that is longer than a replica needs to notice missing or unreferenced blob chunks.
+/// Time to wait until a replica has noticed blob chunks that are missing or that nothing refers to.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 
 /// Builds a message of `bytes` bytes whose content repeats its id.
@@ -43,7 +43,8 @@ fn sim_large_messages_arrive_intact_despite_leader_crash() {
         let (sender_node, recipient_node) = ((leader + 1) % NODES, (leader + 2) % NODES);
         let mut connection = bob.connect(&cluster, recipient_node, WINDOW).await;
         let sender = alice.connect(&cluster, sender_node, WINDOW).await;
-        // All messages are in flight at once and must keep their order.
+        // Send small and large messages concurrently. They must be delivered in the order in which
+        // they were sent.
         let send = |id: &str, bytes| {
             let session = std::sync::Arc::clone(&sender.session);
             tokio::spawn(session.send(large_message(&alice, &bob, id, bytes), deadline()))
@@ -120,7 +121,8 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
             cluster.chunk_counts()[offline] == 1
         })
         .await;
-        // Reading a corrupt chunk detects the corruption and triggers a repair.
+        // When a read finds a corrupt blob chunk, the node must still return the message and then
+        // repair the chunk.
         cluster.corrupt_chunks(offline);
         let received = bob.receive(&cluster, offline, Duration::ZERO).await;
         assert_eq!(received[0].content.len(), 90_000);
@@ -133,7 +135,8 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
     });
 }
 
-/// Reads a whole blob through a node chunk by chunk, as the frontends do.
+/// Reads a whole blob (large data stored outside the Raft log) through a node, one chunk at a time,
+/// as the frontends do.
 async fn read_blob(cluster: &Cluster, node: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
     let mut content = Vec::new();
     loop {
@@ -153,7 +156,8 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
         let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
         let chunks = [vec![1; CHUNK_BYTES], vec![2; CHUNK_BYTES], vec![3; 1000]];
         let upload = cluster.node(0).blobs().start_upload(&album).unwrap();
-        // Each replica misses a different chunk.
+        // Crash a different node while each chunk is written, so that every replica lacks one chunk
+        // of the blob.
         for (index, chunk) in (0..).zip(&chunks) {
             let (offline, node) = (index, (index + 1) % NODES);
             cluster.crash(offline);
@@ -337,8 +341,8 @@ fn sim_accepted_blob_loss_clears_alarm_but_recipient_sees_loss() {
             admin.read_blob_chunk(BlobChunkRef { group: group.0, blob, chunk }, deadline()).await;
         assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
 
-        // The loss cannot be accepted while a node is down, because the files may have been
-        // restored there.
+        // The operator cannot declare the blob permanently lost while a node is down, because the
+        // blob's files may have been restored on that node.
         cluster.crash(2);
         tokio::time::sleep(REPAIR_DELAY).await;
         assert!(admin.accept_blob_loss(deadline()).await.is_err());

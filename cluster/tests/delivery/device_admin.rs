@@ -87,7 +87,8 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             assert_eq!(register(node, RegistrationProof::Signature).await, Err(RelayError::Banned));
         }
         cluster.relay(0).set_banned(&mallory.id, false, deadline()).await.unwrap();
-        // Knowing the public key is not enough to regain access to the mailbox after a ban.
+        // After the ban is lifted, registering again requires a signature. The device's public key
+        // alone must not give access to its mailbox.
         assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
         register(1, RegistrationProof::Signature).await.unwrap();
     });

@@ -21,10 +21,11 @@ use crate::{
     },
 };
 
-/// Delay that is longer than 3 rounds of leader balancing and 40 heartbeats.
+/// Time to wait for leaderships to move between nodes. It is longer than 3 rounds of leader
+/// balancing and longer than 40 heartbeats.
 const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 
-/// A fake disk whose free and total space tests can set.
+/// A fake disk that reports the free and total space that a test sets.
 #[derive(Debug)]
 pub(crate) struct FakeDiskSpace {
     free_bytes: AtomicU64,
@@ -171,8 +172,8 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
             space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
         }
         let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
-        // Store a file as a frontend does: check the quota, upload the blob, and reference it from
-        // an entity row.
+        // Store a file in the same steps as a frontend: check the quota, upload the content as a
+        // blob, and save a reference to the blob in a replicated row.
         let upload_file = async |sender_index: usize, is_new_device: bool| {
             let name = format!("stranger-{sender_index}");
             let album = EntityId::new(EntityKind(1), &name).unwrap();

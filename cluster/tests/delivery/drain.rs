@@ -1,5 +1,5 @@
-//! Tests for draining a node: leaderships move to other nodes, and clients resume there with
-//! single-use tickets.
+//! Tests for draining a node before it stops. Its leaderships move to other nodes, and its clients
+//! reconnect to other nodes with single-use tokens, called tickets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-/// Delay that is longer than 3 rounds of leader balancing.
+/// Time to wait for leaderships to move between nodes. It is longer than 3 rounds of leader
+/// balancing.
 const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster, node: usize, bob: &Principal, received: &[u64]) -> Connection {
@@ -29,7 +30,7 @@ fn connect(cluster: &Cluster, node: usize, bob: &Principal, received: &[u64]) ->
     Connection { queue, session, received: Vec::new() }
 }
 
-/// Returns the index of the node that a resume hint points to.
+/// Returns the index of the node that `hint` tells a client to reconnect to.
 fn target(hint: &ResumeHint) -> usize {
     (0..NODES)
         .find(|index| hint.url == Cluster::client_url(*index))
@@ -76,8 +77,8 @@ fn sim_leadership_transfer_is_not_reported_as_outage() {
 
 #[test]
 fn sim_draining_leader_does_not_stall_senders() {
-    // Four of these seeds are regressions that lost a vote or a quorum during the drain.
-    // `.ci/night` runs more seeds.
+    // Four of these seeds reproduce past bugs in which a vote or a quorum was lost while a node was
+    // draining. `.ci/night` runs more seeds.
     for seed in seeds_or([32, 62, 70, 87, 105]) {
         simulate(seed, run_rolling_drain);
     }
@@ -114,7 +115,8 @@ async fn run_rolling_drain(seed: u64) {
     assert_eq!(pending.len(), 100, "the response should contain a full page of messages");
 }
 
-/// Registers a device, drains its node, and returns the device's principal and resume hint.
+/// Registers a device and drains its node. Returns the device's authenticated identity, and the
+/// hint that tells the device which node to reconnect to.
 async fn drain_and_get_hint(cluster: &Cluster) -> (Principal, ResumeHint) {
     let bob = Device::register(cluster, 0, "bob").await;
     let principal = bob.authenticate(cluster, 0).await.unwrap();
@@ -147,7 +149,7 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
             rejected,
             "a ticket should be redeemable only once"
         );
-        // An expired ticket is rejected.
+        // A node must reject a reconnection ticket after the ticket has expired.
         let hint = cluster.relay(0).resume_hint(&principal).unwrap();
         tokio::time::sleep(hint.expires_in + Duration::from_secs(1)).await;
         let target = self::target(&hint);
@@ -184,8 +186,8 @@ fn sim_messages_reported_on_resume_are_ackable_and_not_redelivered() {
             alice.send(&cluster, 0, &bob, &format!("m{number}")).await.unwrap();
         }
         let principal = bob.authenticate(&cluster, 1).await.unwrap();
-        // The device reports 3 messages that it received through another node but did not
-        // acknowledge.
+        // On connecting, the device reports that it already received messages 1 to 3 through
+        // another node, without acknowledging them. Only message 4 must be pushed.
         let mut connection = connect(&cluster, 1, &principal, &[1, 2, 3]);
         connection.wait_for_messages(1).await;
         assert_eq!(connection.ids(), ["m4"]);

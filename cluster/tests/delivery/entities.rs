@@ -130,8 +130,8 @@ fn sim_concurrent_writers_to_one_entity_are_serialized() {
         let mut counts = join_all(writers).await;
         counts.sort_unstable();
         assert_eq!(counts, (1..=WRITERS as i64).collect::<Vec<_>>());
-        // Each transaction runs once to find its read set and once on the data. Test builds double
-        // each run.
+        // Each transaction function runs twice: once to find the rows that it reads, and once with
+        // those rows. Test builds repeat each run, which makes 4 runs per writer.
         assert!(
             runs.get() <= WRITERS * 4,
             "the transactions ran {} times, more than expected",
@@ -185,7 +185,8 @@ fn sim_failing_message_does_not_block_other_entities() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
-        // The next message is delivered once the failing one is dead-lettered.
+        // The message behind the failing message is delivered after the failing message has moved
+        // to the dead-letter queue.
         while read_numbers(&entities, &blocked).await != [1, 2] {
             assert!(started.elapsed() < Duration::from_secs(10));
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -197,7 +198,8 @@ fn sim_failing_message_does_not_block_other_entities() {
     });
 }
 
-/// Waits until there is at least one dead letter and returns all pending issues.
+/// Waits until the dead-letter queue holds at least one message. Returns all issues that need an
+/// operator's decision.
 async fn wait_for_dead_letters(admin: &dyn ClusterAdmin) -> PendingIssues {
     let started = Instant::now();
     loop {
@@ -230,7 +232,8 @@ fn sim_operator_lists_retries_and_drops_dead_letters() {
         assert_eq!((count, seen[0].kind, seen[0].attempts), (1, LIST.0, 6), "{seen:?}");
         assert_eq!(seen[0].reason, IssueKind::MessageRejected);
         assert!(!seen[0].error.is_empty());
-        // The retried message is queued behind the second message and fails again.
+        // Retry the first dead letter. It is queued behind the second message, fails again, and
+        // returns to the dead-letter queue.
         assert_eq!(
             admin.resolve_dead_letters(Some(id), DeadLetterAction::Retry, deadline()).await,
             Ok(1)
@@ -279,7 +282,8 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
         let long = Duration::from_secs(20);
         let mut watch = entities.watch(&watched).unwrap();
         timeout(short, watch.changed()).await.expect("a new watch should fire once immediately");
-        // The watch stays quiet even beyond the leader's maximum wait time.
+        // Without a change, the watch must not fire, even after the longest time that the leader
+        // keeps a watch request open.
         timeout(long, watch.changed())
             .await
             .expect_err("the watch should not fire without a change");
@@ -294,7 +298,7 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
         timeout(short, watch.changed()).await.expect("the first watch should fire");
         timeout(short, second.changed()).await.expect("the second watch should fire");
         drop(second);
-        // Changes to other entities do not trigger the watch.
+        // A change to a different entity (set of rows) must not fire this watch.
         timeout(short, watch.changed()).await.ok();
         entities
             .transact(&list("other"), entities.new_idempotency_key(), deadline(), increment)
@@ -310,17 +314,18 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
     });
 }
 
-/// A feature bit that exists only in these tests.
+/// A cluster feature flag that exists only in these tests. It allows writing the `limit` field of
+/// `Card`.
 const LIMITS: u64 = 1 << 63;
 
-/// The row as the previous release stores it.
+/// A test row in the format of the previous release, without the `limit` field.
 #[derive(Serialize, Deserialize)]
 struct OldCard {
     uses: i64,
 }
 impl Row for OldCard {}
 
-/// The row as the new release stores it, with an added field.
+/// A test row in the format of the new release, which adds the `limit` field.
 #[derive(Serialize, Deserialize)]
 struct Card {
     uses: i64,
@@ -368,8 +373,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         };
         upgrade(&mut cluster, 0).await;
         upgrade(&mut cluster, 1).await;
-        // Both releases can update the row, but the new field cannot be written while an old node
-        // may read it.
+        // Old and new nodes can both update the row. Writing the new `limit` field must fail while
+        // a node still runs the old release.
         assert_eq!(change(&cluster, 0, &use_new_card(None)).await, Ok(1));
         assert_eq!(change(&cluster, 2, &use_old_card).await, Ok(2));
         assert_eq!(
@@ -381,8 +386,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         let finish = || admin.execute(AdminCommand::FinishUpgrade, deadline());
         assert_eq!(finish().await, Err(AdminError::OlderRelease(3)));
         upgrade(&mut cluster, 2).await;
-        // Even with all nodes upgraded, a rollback stays possible until the operator finishes the
-        // upgrade.
+        // All nodes now run the new release, but the new field is still rejected. A rollback must
+        // stay possible until the operator finishes the upgrade.
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         assert_eq!(
             change(&cluster, 1, &use_new_card(Some(9))).await,
@@ -403,7 +408,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         .await;
         assert_eq!(change(&cluster, 1, &use_new_card(Some(9))).await, Ok(4));
         assert_eq!(admin.status(deadline()).await.unwrap().upgrade, None);
-        // Old code reports the new row as too new, not as corrupt.
+        // When code of the old release reads a row with the new field, it must report `TooNew`
+        // instead of corruption.
         assert_eq!(change(&cluster, 2, &use_old_card).await, Err(TxnError::TooNew));
     });
 }
@@ -426,8 +432,11 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
     }
 }
 
-/// After a restore or recovery, a receiving shard may know a later outbox epoch than the sender
-/// does. It may also lack messages that the sender has already deleted.
+/// Checks that messages between two shards still arrive when the shards disagree about their
+/// progress, as can happen after a restore or recovery.
+///
+/// The receiving shard may know a later epoch (generation number) of the sender's outbox than the
+/// sender does. It may also lack messages that the sender has already deleted.
 #[test]
 fn sim_out_of_sync_shards_start_new_outbox_epoch() {
     simulate(1, |seed| async move {
@@ -466,7 +475,8 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             blobs: Vec::new(),
             index: None,
         });
-        // Both commands share one log entry, so the message is deleted before it can be sent.
+        // Put the commands that queue and delete the message into one log entry. The message is
+        // then deleted before it can be sent to the other shard.
         let mark_sent = EntityCommand::TruncateOutbox { to: shard(&to), last_seq: u64::MAX - 1 };
         let source = handle(from).await;
         let both = [post, mark_sent]

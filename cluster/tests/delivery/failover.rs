@@ -109,10 +109,12 @@ fn sim_traffic_resumes_within_two_seconds_of_leader_partition() {
             send_with_retry(&cluster, sender_node, &alice, &bob, "before").await;
             cluster.fabric.isolate(NodeId(leader as u16 + 1));
             let started = Instant::now();
-            // A single request to a reachable node waits for the new leader.
+            // The send must succeed without a retry, because the node holds the request until a new
+            // leader is elected.
             let message = alice.message(&bob, "after", Priority::Normal);
             cluster.relay(sender_node).send(message, deadline()).await.unwrap();
-            // The isolated node may also have granted the lease for the sender's API key.
+            // Check authentication too. The isolated node may also be the leader that allowed this
+            // node to cache the sender's API key.
             alice.authenticate(&cluster, sender_node).await.unwrap();
             let gap = started.elapsed();
             assert!(gap < Duration::from_secs(2), "seed {seed}: {gap:?}");
@@ -205,7 +207,8 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             let leader = cluster.wait_for_leader(&bob.id).await;
             let isolated = (leader + 1) % NODES;
             let mut connection = bob.connect(&cluster, isolated, WINDOW).await;
-            // Wait until the node holds a lease on the API key and the connection is subscribed.
+            // Wait until the node has cached Bob's API key under a lease, and Bob's connection is
+            // subscribed to his mailbox.
             tokio::time::sleep(Duration::from_secs(5)).await;
             let principal = bob.authenticate(&cluster, isolated).await.unwrap();
             cluster.fabric.isolate(NodeId(u16::try_from(isolated + 1).unwrap()));

@@ -47,8 +47,8 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
     });
 }
 
-/// A Raft entry costs about the same regardless of its content, so acknowledgments wait to share an
-/// entry with the next message.
+/// Checks that an acknowledgment waits briefly so that it can share a Raft log entry with the next
+/// message. This saves work, because an entry costs about the same regardless of its content.
 #[test]
 fn sim_acks_share_log_entries_with_following_messages() {
     const MESSAGES: u64 = 50;
@@ -62,8 +62,8 @@ fn sim_acks_share_log_entries_with_following_messages() {
         let mut next = Instant::now();
         for number in 1..=MESSAGES {
             tokio::time::sleep_until(next).await;
-            // The interval is longer than an acknowledgment's transit time but shorter than its
-            // maximum batching delay.
+            // Send every 14 ms. An acknowledgment reaches the leader within that time, and the next
+            // message arrives before the leader stops waiting to batch the acknowledgment.
             next += Duration::from_millis(14);
             let id = number.to_string();
             alice.send(&cluster, leader, &bob, &id).await.unwrap();
@@ -72,7 +72,8 @@ fn sim_acks_share_log_entries_with_following_messages() {
         }
         wait_until_empty(&cluster, leader, &bob).await;
         let entries = cluster.applied_index(leader, &bob.id) - before;
-        // The last acknowledgment needs its own entry.
+        // Expect about one log entry per message. The last acknowledgment needs its own entry,
+        // because no message follows it.
         assert!(entries <= MESSAGES + 5, "too many log entries: {entries} for {MESSAGES} messages");
     });
 }
@@ -112,7 +113,8 @@ fn sim_device_switching_nodes_receives_backlog_in_order() {
             let first = by_id(&expected[0]);
             assert_eq!(connection.session.acknowledge(&[first]), 1);
             acknowledged += 1;
-            // The acknowledgment takes effect even though the connection closes immediately.
+            // Close the connection right after the acknowledgment. The message must still be
+            // deleted.
             drop(connection);
             wait_for_pending(&cluster, node, &bob, 21 - acknowledged).await;
         }
@@ -152,8 +154,8 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
         let pushed: usize = queue.take().iter().map(message_count).sum();
         assert_eq!(pushed, 2, "each delivered message should free one window slot");
         drop(session);
-        // A connection with a full queue is closed once the queue has space again, and no message
-        // is lost.
+        // If a connection's push queue is full, the relay closes the connection as soon as the
+        // queue has space again. No message may be lost.
         let queue = Arc::new(PushQueue::new(1));
         queue.push(Push::Ephemeral(bytes::Bytes::new())).unwrap();
         let sink: Arc<dyn PushSink> = queue.clone();
@@ -191,7 +193,8 @@ fn sim_only_offered_messages_can_be_acked() {
         let unknown = [AckItem::Seq(Priority::Normal, 2), by_id("second")];
         assert_eq!(connection.session.acknowledge(&unknown), 0);
         drop(connection);
-        // No connection is open, so the next message is not offered to the device.
+        // Bob has no open connection, so the next message is not sent to him. He must not be able
+        // to acknowledge it before he has fetched it.
         tokio::time::sleep(Duration::from_secs(1)).await;
         alice.send(&cluster, 0, &bob, "second").await.unwrap();
         assert_eq!(bob.acknowledge(&cluster, 2, &["second", "never sent"]).await, 0);
@@ -199,8 +202,8 @@ fn sim_only_offered_messages_can_be_acked() {
         assert_eq!(ids(&fetched), ["first", "second"]);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 1);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 0);
-        // An old message can still be acknowledged after the record of offered messages has
-        // expired.
+        // Wait until the leader has forgotten which messages it sent to Bob. Bob must still be able
+        // to acknowledge the old message.
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(bob.acknowledge(&cluster, 1, &["first"]).await, 1);
     });
@@ -259,7 +262,8 @@ fn sim_long_poll_with_fractional_millisecond_wait_returns() {
     simulate(12, |seed| async move {
         let cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
-        // Poll on the leader, where no network latency adds to the wait.
+        // Send the long poll to the shard's leader, so that network latency does not add to the
+        // measured wait.
         let leader = cluster.wait_for_leader(&bob.id).await;
         for micros in [1, 999, 1_001, 10_000_500] {
             let started = Instant::now();
@@ -285,7 +289,8 @@ fn sim_key_is_valid_on_all_nodes_until_revoked() {
         let principal = bob.authenticate(&cluster, 0).await.unwrap();
         cluster.relay(1).revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
         for (node, connection) in connections.iter_mut().enumerate() {
-            // The revocation takes effect on every node immediately.
+            // Every node must reject the revoked API key immediately and still accept the other
+            // key.
             assert_eq!(bob.authenticate(&cluster, node).await, Err(RelayError::Unauthenticated));
             assert!(second.authenticate(&cluster, node).await.is_ok());
             assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
@@ -377,7 +382,8 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
         }
         for recipient_node in 0..NODES {
             let connection = bob.connect(&cluster, recipient_node, WINDOW).await;
-            // Wait until the nodes' cached location of the device has expired.
+            // Nodes cache which node a device is connected to. Wait until that cache entry has
+            // expired.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             for node in 0..NODES {
                 for number in 1..=3 {

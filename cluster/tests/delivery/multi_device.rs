@@ -77,7 +77,8 @@ fn sim_linked_device_gets_each_copy_once_despite_leader_crash() {
 
 #[test]
 fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
-    /// Content size that is too large for a row, so it is stored as a blob.
+    /// Size of a message that is too large for a row of the state store, so it is stored separately
+    /// as a blob.
     const BYTES: usize = 500_000;
     simulate(2, |seed| async move {
         let mut cluster = Cluster::start_with_all_features(seed).await;
@@ -94,7 +95,8 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
                 let message = NewMessage { content, ..message };
                 cluster.relay(survivor).send(message, deadline()).await.unwrap();
             }
-            // The original is acknowledged before its copy reaches the linked device.
+            // Acknowledge the original messages before their copies reach the linked device. The
+            // copies must still arrive.
             assert_eq!(phone.acknowledge(&cluster, survivor, &["large", "small"]).await, 2);
         }
         cluster.crash(leader);

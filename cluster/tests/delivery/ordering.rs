@@ -24,7 +24,7 @@ const IN_FLIGHT: usize = 256;
 
 type SendFuture = BoxFuture<'static, (usize, Result<Accepted, RelayError>)>;
 
-/// Pipelines the sends of one connection, as a frontend does.
+/// Sends messages on one connection without waiting for earlier responses, as a frontend does.
 #[derive(Default)]
 struct Pipeline {
     in_flight: FuturesUnordered<SendFuture>,
@@ -32,7 +32,8 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    /// Waits for a free slot, then starts a send and polls it once to fix its order.
+    /// Waits until fewer than `IN_FLIGHT` sends are in progress, then starts a send. Polls the send
+    /// once, which determines its position in the message order.
     async fn send(&mut self, alice: (&Device, &Connection), bob: &Device, number: usize) {
         while self.in_flight.len() >= IN_FLIGHT {
             self.complete_next().await;
@@ -156,7 +157,8 @@ fn sim_timed_out_sends_are_resolved_before_later_sends() {
         }
         assert!(pipeline.accepted.is_empty(), "no send should be confirmed without a quorum");
         cluster.fabric.heal();
-        // The client continues to send without knowing the outcome of its earlier messages.
+        // The client sends another message without knowing whether its earlier messages were
+        // accepted. All messages must still be stored in order.
         pipeline.send((&alice, &connection), &bob, LOST).await;
         pipeline.complete_next().await;
         assert_eq!(pipeline.accepted.len(), 1);

@@ -96,7 +96,8 @@ fn sim_receipt_arrives_once_despite_leader_crash() {
         cluster.start_node(leader).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(alice.receive(&cluster, leader, Duration::ZERO).await, []);
-        // A requested receipt is delivered regardless of the device's contact policy.
+        // Alice must get a receipt that she requested, even if she accepts messages only from
+        // listed contacts.
         let listed_only = heliograph_cluster_api::ContactChange::SetPolicy(
             heliograph_cluster_api::AcceptPolicy::Listed,
         );

@@ -34,7 +34,8 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
                 message.content = vec![7; 100_000].into();
             }
             if number % 7 == 5 {
-                // This message expires, and its skip notice must keep its position in the order.
+                // This message expires before delivery. The notice that it was skipped must take
+                // the message's place in the delivery order.
                 message.ttl = Some(Duration::from_millis(1));
             }
             cluster.relay(0).send(message, deadline()).await.unwrap();
@@ -48,7 +49,8 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
         eventually("all unexpired messages arrive", || {
             let before = connection.received.len();
             connection.read();
-            // The queue has space again. Resuming more often than necessary must be harmless.
+            // The push queue has space again, so tell the session to resume delivery. Extra calls
+            // to `resume_after` must be harmless.
             connection.session.resume_after(Duration::from_millis(before as u64 % 3));
             if let Some(message) = connection.received.get(before) {
                 connection.session.acknowledge(&[by_id(message.message_id.as_str())]);
@@ -86,7 +88,8 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
             "a recently notified device should not be notified again"
         );
 
-        // After the device connects and disconnects, a new message triggers another notification.
+        // After the device has connected and disconnected again, the next message must trigger a
+        // new push notification.
         let mut connection = bob.connect(&cluster, 1, WINDOW).await;
         connection.wait_for_messages(2).await;
         alice.send(&cluster, 0, &bob, "m3").await.unwrap();
@@ -102,7 +105,8 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         alice.send(&cluster, 0, &bob, "m4").await.unwrap();
         assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
 
-        // If the leader crashes before it sends the notification, another node sends it.
+        // If the leader crashes before it sends the push notification, another node must send the
+        // notification.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         let others =

@@ -9,14 +9,15 @@ use crate::{
     support::cluster::{Cluster, eventually},
 };
 
-/// Delay of each log read. It is longer than the interval at which a node checks which replicas to
-/// run.
+/// Delay added to each read of the Raft log. It is longer than the interval at which a node checks
+/// which replicas it must start.
 const LOG_READ_DELAY: Duration = Duration::from_millis(700);
-/// Time to observe the node, long enough for several replica checks.
+/// Time for which the test watches the restarted node. In this time, the node checks several times
+/// which replicas it must start.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(10);
 
-/// Two Raft instances for one replica would respond in each other's place and write to the same
-/// log.
+/// Checks that a node starts a replica only once, even if opening the replica is slow. Two Raft
+/// instances for one replica would respond to each other's requests and write to the same log.
 #[test]
 fn sim_slow_opening_replica_is_started_only_once() {
     simulate(41, async |seed| {

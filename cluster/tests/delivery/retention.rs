@@ -1,4 +1,5 @@
-//! Messages that only an early Pong confirmed are retained.
+//! Tests for retained messages, which a client confirmed only with an early WebSocket Pong. They
+//! are not pushed again, but the REST API still returns them.
 
 use std::time::Duration;
 
@@ -34,13 +35,15 @@ async fn connect_with_backlog(cluster: &Cluster, node: usize) -> (Device, Device
     (alice, bob, connection)
 }
 
-/// Sends an early Pong for everything that the connection has read.
+/// Simulates an early WebSocket Pong, which confirms all messages that the connection has read but
+/// does not delete them.
 fn send_pong(connection: &Connection) {
     let positions: Vec<_> = connection.received.iter().map(|message| message.position()).collect();
     connection.session.retain(&positions);
 }
 
-/// Returns the number of messages that are pushed to a new connection.
+/// Opens a new connection for the device and returns the number of messages that the relay pushes
+/// to it.
 async fn count_pushed(cluster: &Cluster, node: usize, device: &Device) -> usize {
     let mut connection = device.connect_with_retry(cluster, node).await;
     sleep(SETTLE_TIME).await;
@@ -58,7 +61,8 @@ fn set_retention(seconds: u64) -> AdminCommand {
 
 #[test]
 fn sim_retained_messages_survive_leader_crash_and_full_restart() {
-    // The connection is on the leader in one run and on a follower in the others.
+    // Repeat the test with Bob connected to each node, so that it covers both the shard's leader
+    // and its followers.
     for node in 0..NODES {
         simulate(1, async |seed| {
             let mut cluster = Cluster::start_with_all_features(seed).await;
@@ -160,7 +164,8 @@ fn sim_early_pong_loses_nothing_before_upgrade_finishes() {
             "the messages should still be pending"
         );
 
-        // The Pong on the open connection takes effect after the upgrade, without being sent again.
+        // Bob's Pong from before the upgrade must take effect once the upgrade is finished. Bob
+        // does not send the Pong again.
         admin.execute(AdminCommand::FinishUpgrade, deadline()).await.unwrap();
         sleep(SETTLE_TIME).await;
         assert_eq!(count_pushed(&cluster, 0, &bob).await, 0);

@@ -24,13 +24,13 @@ const MAX_LATENCY: Duration = Duration::from_secs(1);
 const PAIRS: usize = 12;
 /// Minimum time between two restarts, during which leaderships are rebalanced.
 const RESTART_INTERVAL: Duration = Duration::from_secs(12);
-/// Interval between two messages of a pair.
+/// Interval at which each sender sends a message to its recipient.
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node's client endpoint. Each request in flight holds a reference to it.
 type Endpoint = Arc<Arc<dyn Relay>>;
-/// The endpoint of each node, or `None` from the time the node disconnects its clients until it is
-/// ready again.
+/// The client endpoint of each node. An entry is `None` from the time the node disconnects its
+/// clients until the node is ready again.
 type Endpoints = Arc<Mutex<Vec<Option<Endpoint>>>>;
 
 /// Highest latency of each kind of request, and the number of messages delivered.

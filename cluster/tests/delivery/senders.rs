@@ -54,7 +54,8 @@ fn sim_contact_policy_controls_accepted_senders() {
             bob.change_contacts(&cluster, node, set_contact(&alice, Some(ContactState::Blocked)))
                 .await;
             assert_eq!(alice.send(&cluster, node, &bob, &id("blocked")).await, rejected);
-            // Retrying a message that was accepted before the block still succeeds.
+            // Bob has now blocked Alice, but her retry of a message that was accepted earlier must
+            // still succeed.
             alice.send(&cluster, node, &bob, &id("anybody")).await.unwrap();
             bob.change_contacts(&cluster, node, set_contact(&alice, None)).await;
             bob.change_contacts(&cluster, node, ContactChange::SetPolicy(AcceptPolicy::Listed))
@@ -84,14 +85,16 @@ fn sim_recipients_become_known_contacts_and_can_reply() {
             others.push(Device::register(&cluster, 0, &format!("friend-{node}")).await);
             others.push(Device::register(&cluster, 0, &format!("pen-friend-{node}")).await);
         }
-        // This connection is opened before the policy changes.
+        // Open this connection before Alice changes her contact policy, to check that the change
+        // also applies to existing connections.
         let connection = alice.connect(&cluster, 1, WINDOW).await;
         for node in 0..NODES {
             alice.authenticate(&cluster, node).await.unwrap();
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         alice.change_contacts(&cluster, 2, ContactChange::SetPolicy(AcceptPolicy::Contacted)).await;
-        // Existing connections get the new policy when they resubscribe.
+        // Wait until Alice's open connection has subscribed to her mailbox again, which gives it
+        // the new contact policy.
         tokio::time::sleep(Duration::from_millis(500)).await;
         for (number, other) in others.iter().enumerate() {
             let (node, rejected) = (number / 2, Err(RelayError::NotAccepted));
@@ -141,7 +144,8 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
         let call = async |node: usize| {
             let (sender, recipient) = (alice.id.clone(), bob.id.clone());
             let frame = EphemeralFrame { sender, recipient, payload: vec![7].into() };
-            // Nodes cache a device's presence for at most 1 s.
+            // Nodes cache for at most 1 s whether a device is online. Wait until that cache entry
+            // has expired.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             cluster.relay(node).send_ephemeral(frame, deadline()).await.unwrap()
         };
@@ -200,8 +204,8 @@ fn sim_sender_can_query_status_and_cancel_messages() {
             let mut skipped = Vec::new();
             eventually("the message and the cancellation notice arrive", || {
                 skipped.extend(connection.read());
-                // The previous round's skip notice is repeated, because no later message was
-                // acknowledged.
+                // After the first round, two notices of skipped messages arrive. The previous
+                // round's notice is sent again, because Bob has acknowledged no later message.
                 connection.received.len() == 1 && skipped.len() == 1 + node.min(1)
             })
             .await;
@@ -266,7 +270,8 @@ fn sim_sender_shares_leave_mailbox_quota_for_others() {
             "new devices should fill half of the 64 MiB quota, but stored {accepted} messages \
              of 700 kB"
         );
-        // An established device can still send to the mailbox.
+        // Newly registered devices have used up their share of the mailbox, but an established
+        // device must still be able to send to it.
         let alice = Device::register(&cluster, 0, "alice").await;
         alice.send(&cluster, 1, &bob, "hello").await.unwrap();
     });
@@ -289,8 +294,9 @@ fn sim_id_collision_with_other_senders_does_not_suppress_message() {
         assert_eq!(connection.ids().last(), Some(&marked_id.as_str()));
         assert_eq!(connection.ids().iter().collect::<BTreeSet<_>>().len(), 13);
 
-        // A new leader that never offered the message still resolves the suffixed id, and alice can
-        // query the original id.
+        // Bob received the message with a sender suffix added to its id. After a leader change, Bob
+        // must still be able to acknowledge that id, and Alice must be able to query the original
+        // id.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         cluster.start_node(leader).await;

@@ -16,8 +16,8 @@ use crate::{
     },
 };
 
-/// Number of log entries written to one shard. It exceeds the 1,000 that a leader keeps for a
-/// lagging follower plus the purge batch of 256.
+/// Number of log entries that the test writes to one shard, enough to make the leader purge its
+/// log. A leader keeps 1,000 entries for a lagging follower and purges in batches of 256.
 const ENTRIES: usize = 1_600;
 /// Content size per message. 1,600 messages make 6 MiB, or 12 snapshot chunks of 512 KiB.
 const CONTENT_BYTES: usize = 4 * 1024;
@@ -27,7 +27,8 @@ fn frequent_snapshots() -> CheckpointConfig {
     CheckpointConfig { snapshot_entries: 200, ..CheckpointConfig::default() }
 }
 
-/// Returns a configuration in which the entry count never triggers a snapshot.
+/// Returns a configuration in which a snapshot is triggered by the log's size in bytes, and never
+/// by its number of entries.
 fn size_triggered_snapshots() -> CheckpointConfig {
     CheckpointConfig { snapshot_entries: u64::MAX, ..CheckpointConfig::default() }
 }
@@ -117,7 +118,8 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
 fn sim_slow_snapshot_transfer_does_not_stall_writes() {
     simulate(43, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
-        // With this delay, a transfer of 10 or more chunks takes minutes.
+        // Delay each snapshot chunk by 15 s, so that transferring a snapshot of 10 or more chunks
+        // takes minutes.
         fixture.bulk_faults.set_delay(Duration::from_secs(15));
         let term = fixture.cluster.term(fixture.leader, &fixture.bob.id);
         fixture.cluster.start_node(fixture.lagging).await;
@@ -144,7 +146,7 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
             started.elapsed()
         );
         assert!(max_latency < Duration::from_secs(1), "{max_latency:?}");
-        // The term is unchanged, so the slow transfer caused no election.
+        // An unchanged Raft term shows that the slow snapshot transfer caused no election.
         assert_eq!(fixture.cluster.term(fixture.leader, &fixture.bob.id), term);
     });
 }
@@ -153,7 +155,8 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
 fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
     simulate(44, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();
-        // Only the log size triggers snapshots. The live data is a single message.
+        // Trigger snapshots only by the log's size in bytes. The snapshots stay small, because only
+        // one message remains unread.
         let by_bytes =
             CheckpointConfig { snapshot_log_bytes: 256 * 1024, ..size_triggered_snapshots() };
         let mut cluster = Cluster::start_with(seed, by_bytes, &bulk_faults).await;
@@ -172,8 +175,8 @@ fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
             let (first, last) = cluster.log_range(leader, &bob.id);
             max_log_length = max_log_length.max(last - first);
         }
-        // The log holds the shard's share of entries kept for followers (about 50 KiB, or 12
-        // messages), plus those written while a snapshot is pending.
+        // The leader keeps about 50 KiB of this shard's log (12 messages) for lagging followers.
+        // The log also holds the entries that are written while a snapshot is pending.
         assert!(
             max_log_length < 500,
             "the log grew to {max_log_length} of {} entries",
@@ -228,8 +231,8 @@ fn sim_log_stays_short_across_restarts() {
     });
 }
 
-/// Registers two devices in different shards with the same leader, and returns them and the
-/// leader's index.
+/// Registers two devices whose shards are different but are led by the same node. Returns both
+/// devices and that node's index.
 async fn register_devices_with_same_leader(cluster: &Cluster) -> (Device, Device, usize) {
     let mut candidates: Vec<(Device, usize)> = Vec::new();
     for number in 0..50 {
@@ -251,7 +254,8 @@ async fn register_devices_with_same_leader(cluster: &Cluster) -> (Device, Device
 fn sim_entry_count_triggers_snapshots_and_transfers_are_serialized() {
     simulate(45, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();
-        // Entries are only about 100 bytes, so only their count can trigger a snapshot.
+        // The log entries in this test have only about 100 bytes each. Snapshots are therefore
+        // triggered by the number of entries, not by the log's size.
         let mut cluster = Cluster::start_with(seed, frequent_snapshots(), &bulk_faults).await;
         let (first, second, leader) = register_devices_with_same_leader(&cluster).await;
         let lagging = (leader + 1) % NODES;

@@ -36,7 +36,8 @@ impl SpanRecorder {
         Tracer::new(ratio, Arc::new(NodeSink(node, Arc::clone(self))))
     }
 
-    /// Returns the recorded stages and their nodes, by trace id.
+    /// Returns, for each trace id, the recorded stages of message processing and the node that
+    /// recorded each stage.
     fn traces(&self) -> BTreeMap<u128, Vec<(TraceStage, usize)>> {
         let mut traces = BTreeMap::<_, Vec<_>>::new();
         for (node, span) in &*self.0.lock() {
@@ -73,7 +74,8 @@ fn sim_message_has_one_trace_across_all_nodes() {
         let leader = cluster.wait_for_leader(&bob.id).await;
         let mut expected =
             vec![(TraceStage::Accept, 0), (TraceStage::Duplicate, 1), (TraceStage::Store, leader)];
-        // The duplicate send also reached the leader, so the store stage appears twice.
+        // The repeated send of the message also reached the leader, so the trace contains the
+        // `Store` stage twice.
         expected.push((TraceStage::Store, leader));
         expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
         expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);

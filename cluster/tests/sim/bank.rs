@@ -29,7 +29,8 @@ pub(crate) const ACCOUNTS: usize = 6;
 const OPENING_BALANCE: u64 = 100;
 /// Timeout for one attempt of a request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which a timer deletes a transfer's record.
+/// Time for which the sending account keeps its record of a money transfer. A timer then deletes
+/// the record.
 const RECORD_TTL: Duration = Duration::from_millis(700);
 
 /// The boot id and entity client of each node, or `None` if the node is down.
@@ -37,18 +38,18 @@ pub(crate) type EntityClients = Rc<RefCell<Vec<Option<(u64, Entities)>>>>;
 /// The last balance that each account's watcher observed.
 pub(crate) type ObservedBalances = Rc<RefCell<BTreeMap<usize, Balance>>>;
 
-/// The outcomes of transfers, as reported to clients.
+/// The outcomes of the simulated money transfers, as reported to clients.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct TransferStats {
     /// The number of committed transfers per source account.
     committed: BTreeMap<usize, u64>,
     rejected: u64,
-    /// The number of transfers whose outcome is not known yet.
+    /// The number of money transfers whose outcome is not known yet.
     in_flight: usize,
 }
 
 impl TransferStats {
-    /// Records the outcome of a transfer from the account `from`.
+    /// Records whether a money transfer from the account `from` was committed or rejected.
     fn record_outcome(&mut self, from: usize, is_committed: bool) {
         self.in_flight -= 1;
         match is_committed {
@@ -63,7 +64,7 @@ pub(crate) type SharedTransferStats = Rc<RefCell<TransferStats>>;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Balance {
     amount: u64,
-    /// The number of outgoing transfers.
+    /// The number of money transfers that this account has sent.
     #[serde(rename = "given")]
     sent: u64,
     #[serde(rename = "taken")]
@@ -78,7 +79,7 @@ const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, rec
 enum AccountMessage {
     #[serde(rename = "Gift")]
     Credit(u64),
-    /// Deletes the record of the transfer with this id.
+    /// Tells the account to delete its record of the money transfer with this id.
     #[serde(rename = "Forget")]
     ExpireRecord([u8; 16]),
 }
@@ -254,12 +255,13 @@ pub(crate) async fn wait_for_watchers(
     }
 }
 
-/// Returns `true` if the outcome of any transfer is still unknown.
+/// Returns `true` if the outcome of any money transfer is still unknown.
 pub(crate) fn has_pending_transfers(transfers: &SharedTransferStats) -> bool {
     transfers.borrow().in_flight > 0
 }
 
-/// Returns an account's balance and its number of transfer records.
+/// Returns an account's balance, and the number of records of money transfers that the account
+/// still stores.
 async fn read_account(entities: &Entities, index: usize) -> (Balance, usize) {
     let read = |txn: &mut Transaction<'_>| {
         let balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
@@ -321,7 +323,8 @@ pub(crate) async fn check(
     assert!(sent > 0, "at least one transfer should have been committed");
     let deadline = Instant::now() + max_wait;
     loop {
-        // Read the notifications first, so that the account balances are at least as recent.
+        // Read the auditor's notifications before the accounts. The balances then include every
+        // transfer for which a notification was read.
         let fetch = FetchOptions { limit: 1000, wait: Duration::ZERO, after: None };
         let notifications =
             relay.receive(&auditor(), fetch, Instant::now() + max_wait).await.unwrap().len();

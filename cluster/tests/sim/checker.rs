@@ -10,7 +10,7 @@ pub(crate) type QueuePosition = (Priority, u64);
 /// The observed history of one mailbox.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct MailboxHistory {
-    /// The positions of accepted messages, by message id.
+    /// The priority and sequence number of each accepted message, by message id.
     accepted: BTreeMap<String, QueuePosition>,
     /// The ids of all messages that a sender tried to send.
     attempted: BTreeSet<String>,
@@ -41,7 +41,8 @@ impl DeliveryChecker {
         );
     }
 
-    /// Records a send attempt, whose outcome may stay unknown.
+    /// Records that a sender tried to send a message. The sender may never learn whether the
+    /// message was accepted.
     pub(crate) fn record_attempt(&mut self, mailbox: usize, id: &str) {
         self.mailboxes.entry(mailbox).or_default().attempted.insert(id.to_owned());
     }

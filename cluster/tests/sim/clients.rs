@@ -98,7 +98,8 @@ const LARGE_MESSAGE_PERIOD: usize = 6;
 /// The approximate size of a large message, in bytes.
 const LARGE_BYTES: usize = 70_000;
 
-/// Returns `true` if the message with this id is too large for a row.
+/// Returns `true` if the message with this id is large enough to be stored as a blob, outside the
+/// Raft log.
 pub(crate) fn is_large(id: &str) -> bool {
     let number = id.rsplit('-').next().and_then(|number| number.parse::<usize>().ok());
     number.is_some_and(|number| number % LARGE_MESSAGE_PERIOD == 1)

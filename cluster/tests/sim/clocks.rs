@@ -18,7 +18,8 @@ use crate::{
     world::{NODES, World},
 };
 
-/// The time after which a jump is confirmed. Simulating the real 24 hours takes too long.
+/// Time for which a jump of the wall clock must last before a shard accepts the new time. The real
+/// value is 24 hours, which takes too long to simulate.
 pub(crate) const JUMP_HOLD: Duration = Duration::from_secs(60);
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -29,14 +30,15 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(30)
 }
 
-/// Waits for the first entry of every shard. Until then, a shard has no time to compare with.
+/// Waits until every shard has written its first log entry. Before that, a shard has no recorded
+/// time and cannot detect a jump of the wall clock.
 async fn wait_for_first_entries(world: World) -> World {
     sleep(Duration::from_secs(3)).await;
     world
 }
 
-/// Sends a message that needs a blob, if blobs are enabled, and checks that its timestamp matches
-/// the wall clock.
+/// Sends a message and checks that its timestamp matches the wall clock. If blobs are enabled, the
+/// message is large enough to be stored as a blob.
 async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
     let message = NewMessage {
         sender: device(1),
@@ -56,7 +58,8 @@ async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
     accepted.accepted_ms
 }
 
-/// Returns the ids and dates of the waiting messages, after due messages have had time to expire.
+/// Waits long enough for expired messages to be deleted, then returns the ids and timestamps of the
+/// messages that remain in the mailbox.
 async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
     sleep(Duration::from_secs(3)).await;
     let relay = world.running_node(1).relay();
@@ -181,8 +184,8 @@ fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
     });
 }
 
-/// An idle shard must record its time, or its next leader would mistake the idle period for a clock
-/// jump.
+/// Checks that an idle shard regularly records the current time. Otherwise its next leader would
+/// mistake the idle period for a jump of the wall clock.
 #[test]
 fn sim_idle_shards_record_their_time() {
     simulate(5, |seed| async move {

@@ -22,7 +22,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// plus the elections.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// An injected fault and the time during which it was certainly in force.
+/// An injected fault, and the period in which the fault was certainly active.
 #[derive(Debug)]
 pub(crate) struct Outage {
     pub(crate) fault: Fault,
@@ -34,7 +34,7 @@ pub(crate) struct Outage {
 pub(crate) struct Observation {
     period: Range<Duration>,
     is_healthy: bool,
-    /// The voters of each group, as node indexes.
+    /// The voting members of each Raft group, as node indexes.
     voters: Vec<Vec<usize>>,
 }
 
@@ -62,7 +62,8 @@ impl Observation {
     }
 }
 
-/// Returns whether some voter can replicate to a majority without the node `lost`.
+/// Returns `true` if, despite `faults`, one of the `voters` could still replicate to a majority
+/// after the node `lost` fails.
 fn has_quorum(voters: &[usize], lost: usize, faults: &[Fault]) -> bool {
     let can_replicate = |leader: usize, follower: usize| {
         let pair = [leader, follower];
@@ -247,9 +248,11 @@ fn sim_impaired_replicas_fail_readiness_and_postpone_removal() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
         world.add_node().await;
-        // The simulation raises the alarm directly. Unlike a stall, it leaves Raft running.
+        // Raise the disk alarm directly on two nodes. Unlike a real disk stall, this leaves Raft
+        // running on those nodes.
         let alarms = [1, 2].map(|index| world.node(index).alarms());
-        // The alarm is raised per group, because a node clears its own node-wide alarm.
+        // Raise the alarm for each Raft group separately. A node would clear an alarm that was
+        // raised for the whole node.
         let groups = world.status(0).await.groups;
         let impaired =
             || alarms.iter().flat_map(|node| groups.iter().map(move |group| (node, group.id)));

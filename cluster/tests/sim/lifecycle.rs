@@ -11,12 +11,12 @@ use crate::{
     world::{ClusterSpec, World},
 };
 
-/// The default seeds. There are few because each run moves every Raft group while nodes crash. The
-/// nightly CI job runs more.
+/// The default random seeds. There are only a few, because each run is slow: it moves every Raft
+/// group while nodes crash. The nightly CI job runs more seeds.
 const SEEDS: std::ops::Range<u64> = 0..3;
 
-/// Seeds that take the backup at different moments. Seed 22 finds a duplicated transfer if messages
-/// between shards are not paused.
+/// Random seeds that take the backup at different moments. With seed 22, a money transfer is
+/// duplicated if the backup does not pause the messages between shards.
 const BACKUP_SEEDS: std::ops::Range<u64> = 21..24;
 
 #[test]
@@ -86,7 +86,8 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
     });
 }
 
-/// The node's replicas are waiting to be re-seeded, which never happens. Removal must still finish.
+/// Checks that a node can be removed while its replicas wait to be copied again from their leaders.
+/// In this test, that copying never happens.
 #[test]
 fn sim_node_awaiting_replacement_can_be_removed() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -105,8 +106,8 @@ fn sim_node_awaiting_replacement_can_be_removed() {
     });
 }
 
-/// A node with an empty disk has only the list of initial members, which may not include the
-/// current leader.
+/// Checks that a node that lost its disk is rejected even after the cluster's members have changed.
+/// Such a node knows only the initial members, which may not include the current leader.
 #[test]
 fn sim_node_with_lost_disk_is_rejected_after_membership_change() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -137,7 +138,7 @@ fn sim_corrupt_replica_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            // Run long enough for checkpoints to be written.
+            // Run traffic long enough for the nodes to write checkpoints of their state to disk.
             world.run_with_faults(Duration::from_secs(6)).await;
             world.heal_and_settle().await;
             restart_without_log(&mut world).await;
@@ -148,8 +149,8 @@ fn sim_corrupt_replica_is_reseeded() {
     });
 }
 
-/// Corruption is reported repeatedly. A stale report must not affect a replica that was already
-/// re-seeded.
+/// Checks that a running node repairs corruption that is reported several times. An outdated report
+/// must not affect a replica that was already copied again from the leader.
 #[test]
 fn sim_repeated_corruption_on_running_node_is_repaired() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -168,8 +169,8 @@ fn sim_repeated_corruption_on_running_node_is_repaired() {
     });
 }
 
-/// A ready node implies that the cluster can lose another node. The node must therefore not be
-/// ready until its re-seeded replica is a voter.
+/// Checks that a node is not ready until its re-created replica is a Raft voter again. A ready node
+/// tells operators that the cluster can survive the loss of another node.
 #[test]
 fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -210,8 +211,9 @@ fn sim_replica_with_truncated_log_does_not_vote() {
     });
 }
 
-/// A disk loses writes that it reported as synced. The node cannot detect this, but the leader has
-/// recorded the replica's earlier progress.
+/// Checks that a replica is copied again from the leader after its disk lost writes that it had
+/// reported as synced. The node cannot detect the loss, but the leader knows how far the replica's
+/// log reached before.
 #[test]
 fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -232,8 +234,8 @@ fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     });
 }
 
-/// A backup must contain each message between shards exactly once, either as delivered or as
-/// pending. A restored cluster must continue from that state.
+/// Checks that a backup contains each message that one shard sent to another exactly once, either
+/// as delivered or as pending. A cluster restored from the backup must continue from that state.
 #[test]
 fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {
@@ -259,8 +261,8 @@ fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
         simulate(seed, |seed| async move {
             let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
             let lost = usize::try_from(seed).unwrap() % world.node_count();
-            // Wait for the features first, because a lost node that never announced them would keep
-            // them disabled.
+            // Wait until all cluster features are enabled before killing the node. Features stay
+            // disabled if a node is lost before it has announced support for them.
             world.wait_for_features().await;
             world.kill_permanently(lost);
             world.run_with_faults(Duration::from_secs(20)).await;

@@ -234,8 +234,9 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
                 world.start_node(index).await;
             }
             let gap = world.wait_for_leaders().await;
-            // Expect two startup delays: one for the metadata group, which lists the shards, and
-            // one for the shards. Raft's election timeouts would take 2 to 4 s each time.
+            // Allow for two short startup delays. The metadata group, which lists the shards,
+            // elects its leader first, and then the shards do. Waiting for Raft's election timeout
+            // would take 2 to 4 s in each of these steps.
             assert!(
                 gap < Duration::from_secs(3),
                 "seed {seed}: electing leaders should take under 3 s, took {gap:?}"
@@ -245,8 +246,8 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
     });
 }
 
-/// A restarted node's state can be older than its earlier responses to clients. This must not cause
-/// permanent errors.
+/// Checks that clients get no permanent errors after all nodes restart. Right after a restart, a
+/// node's state can be older than the responses that it sent before.
 #[test]
 fn sim_restarted_cluster_returns_no_permanent_errors() {
     for_each_seed(seeds_or(0..5), |seed| {
@@ -267,7 +268,7 @@ fn sim_restarted_cluster_returns_no_permanent_errors() {
 
 #[test]
 fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
-    // With three seeds, each node runs the older release once.
+    // The seed selects which node runs the older release, so three seeds cover all three nodes.
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
             let older = (seed % 3) as usize;
@@ -285,7 +286,8 @@ fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
             world.start_node(older).await;
             world.wait_until_ready().await;
             world.wait_for_features().await;
-            // A downgrade must fail, because a node that lacks an enabled feature cannot take part.
+            // A node that is downgraded to the previous release must fail, because it does not
+            // support the features that the cluster has enabled.
             world.crash(older);
             world.set_release(older, Release::Previous);
             world.start_node(older).await;

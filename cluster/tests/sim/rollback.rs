@@ -21,13 +21,17 @@ fn numbers(count: usize) -> Vec<usize> {
     (0..count).collect()
 }
 
-/// Nodes 0 and 1 accept messages 3 to 29 while node 2 is down. Node 1 is then rolled back, and
-/// accepts messages 30 to 41 with node 2, which cannot know of the rollback. Node 0 stays down.
+/// Starts a cluster whose Raft history splits into two conflicting branches.
+///
+/// Nodes 0 and 1 accept messages 3 to 29 while node 2 is down. Node 1's disk is then rolled back.
+/// Nodes 1 and 2 accept messages 30 to 41, because node 2 cannot know of the rollback. Node 0 stays
+/// down.
 async fn start_forked_cluster(seed: u64) -> World {
     let mut world = World::start(seed).await;
     world.send_all(0, 0..3).await;
     sleep(Duration::from_secs(1)).await;
-    // After a crash, both sides of the fork elect leaders for the same terms.
+    // Depending on the seed, node 2 crashes or stops gracefully. After a crash, both branches of
+    // the Raft history elect leaders for the same terms.
     match seed % 2 {
         0 => world.crash(2),
         _ => world.stop(2).await,
@@ -37,7 +41,8 @@ async fn start_forked_cluster(seed: u64) -> World {
     world.start_node(1).await;
     world.send_all(0, 3..30).await;
     if seed.is_multiple_of(3) {
-        // Wait for a checkpoint, so that the messages are not only in the log.
+        // Wait for a checkpoint, so that the messages are in the state store as well as in the Raft
+        // log.
         sleep(Duration::from_secs(3)).await;
     }
     world.crash(0);
@@ -49,7 +54,8 @@ async fn start_forked_cluster(seed: u64) -> World {
     world
 }
 
-/// Starts node 0 after [`start_forked_cluster`], and waits until it is re-seeded.
+/// Starts node 0 after [`start_forked_cluster`], and waits until its diverged replicas have been
+/// copied again from their leaders.
 async fn rejoin_diverged_node(world: &mut World) {
     world.start_node(0).await;
     world.wait_for_alarm(0, ReplicaDiverged).await;
@@ -57,7 +63,8 @@ async fn rejoin_diverged_node(world: &mut World) {
     assert_eq!(world.health().await, ClusterHealth::Degraded);
 }
 
-/// Salvages node 0, and checks that exactly the 42 messages are delivered.
+/// Recovers the messages from node 0's diverged replicas, and checks that each of the 42 sent
+/// messages is delivered exactly once.
 async fn salvage_and_verify(world: &World) {
     let report = world.salvage(0, Replay).await.unwrap();
     assert_eq!((report.salvaged, report.rejected), (27, 0), "{report:?}");
@@ -87,7 +94,8 @@ fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
             world.start_node(2).await;
             world.wait_for_alarm(1, DiskRollback).await;
             assert!(world.try_send(2, 30).await.is_err(), "seed {seed}");
-            // A restart does not end the quarantine.
+            // The node with the rolled-back disk must stay in quarantine after a restart, so the
+            // cluster remains unavailable.
             world.crash(1);
             world.start_node(1).await;
             world.assert_unavailable_for(Duration::from_secs(10)).await;
@@ -104,7 +112,8 @@ fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
     });
 }
 
-/// Without writes, both sides of the fork have the same log but different leaders in one term.
+/// Checks that a replica catches up after a disk rollback gave one Raft term two different leaders.
+/// Clients write nothing, so both branches of the history have the same log.
 #[test]
 fn sim_replica_that_accepted_another_leader_for_term_catches_up() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -135,7 +144,8 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
         simulate(seed, |seed| async move {
             let mut world = start_forked_cluster(seed).await;
             rejoin_diverged_node(&mut world).await;
-            // The quarantined copy and its alarm must survive a restart.
+            // The node keeps a copy of its diverged replica and raises an alarm. The copy and the
+            // alarm must both survive a restart.
             world.crash(0);
             rejoin_diverged_node(&mut world).await;
             let premature = world.salvage(0, Discard).await;
@@ -151,7 +161,8 @@ fn sim_divergence_is_detected_after_log_purges_and_full_restart() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = start_forked_cluster(seed).await;
-            // Key rotation purges the logs every six seconds.
+            // Wait until the Raft logs have been purged. Rotation of the storage keys purges them
+            // every 6 seconds.
             sleep(Duration::from_secs(20)).await;
             for index in [1, 2] {
                 world.crash(index);
@@ -202,7 +213,8 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
             }
             assert!(world.try_send(1, 10).await.is_err(), "seed {seed}");
             (0..3).for_each(|index| world.crash(index));
-            // Recovery accepts either the current disk or a rolled-back one.
+            // Quorum recovery must work from either survivor: the node with the current disk, or a
+            // node whose disk was rolled back.
             let (survivor, messages) = if seed.is_multiple_of(2) { (0, 10) } else { (1, 0) };
             world.recover_from(survivor).await;
             world.start_node(survivor).await;
@@ -210,7 +222,8 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
             assert!(!world.has_alarm(survivor, DiskRollback), "seed {seed}");
             world.wait_until_ready().await;
             let mut received = world.receive_all(survivor).await;
-            // The send that timed out may have reached the survivor's log.
+            // Ignore message 10. Sending it timed out, but it may still have reached the surviving
+            // node's log.
             received.retain(|number| *number != 10);
             assert_eq!(received, numbers(messages), "seed {seed}");
         });
@@ -230,7 +243,8 @@ fn sim_forced_discard_clears_alarm_without_salvage() {
 
 #[test]
 fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
-    // With seed 11, the replica applies its last entry right after the restart and then stays idle.
+    // Seed 11 covers a replica that applies its last log entry right after the restart and then
+    // stays idle.
     for_each_seed(seeds_or([0, 11]), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
@@ -256,7 +270,8 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
             let mut world = World::start(seed).await;
             let index = world.rng.random_range(0..world.node_count());
             let snapshot = world.snapshot_disk(index);
-            // Let the peers observe the node's progress counter before a fault can cut them off.
+            // Other nodes detect a disk rollback from a counter that this node reports. Give them
+            // time to see the counter before a fault can disconnect them.
             sleep(Duration::from_secs(1)).await;
             world.run_with_faults(Duration::from_secs(6)).await;
             world.crash(index);

@@ -278,7 +278,8 @@ impl World {
         // Short intervals make every run include checkpoints, snapshots and log purges.
         config.checkpoint.max_age = Duration::from_secs(2);
         config.checkpoint.max_snapshot_age = Duration::from_secs(7);
-        // A short interval makes storage keys rotate while faults are active.
+        // Use a short interval, so that the storage encryption keys rotate while the test injects
+        // faults.
         config.key_rotation_interval = Duration::from_secs(6);
         config.clock_jump_confirm_delay = crate::clocks::JUMP_HOLD;
         config
@@ -348,7 +349,7 @@ impl World {
         running.blobs.crash();
         self.disks[index].keys = self.disks[index].keys.detach();
         running.sync_task.abort();
-        // Stop the crashed node's tasks. The network and disks already ignore them.
+        // Stop the crashed node's tasks. They can no longer affect the simulated network or disks.
         self.shutdown_tasks.push(tokio::spawn(running.node.shutdown(Duration::ZERO)));
     }
 

@@ -344,8 +344,9 @@ fn readiness_probe_excludes_certificate_with_acme() {
     }
 }
 
-/// The chart must not write default values to the node configuration, because they would be
-/// reported as drift after `cluster set`.
+/// Checks that the Helm chart writes a cluster setting to the node configuration only if the user
+/// set it. A written default would be reported as a mismatch after an operator changes the setting
+/// with `cluster set`.
 #[test]
 fn chart_writes_cluster_settings_only_when_set() {
     let set = json!({
@@ -404,7 +405,8 @@ fn deprecated_values_work_unless_replacement_is_set() {
     assert!(render_chart(&everybody).unwrap().unwrap().contains("users = \"everyone\""));
 }
 
-/// Pods of release 0.2 read `heliograph.toml` if they restart during a rolling upgrade.
+/// Checks that the ConfigMap still contains `heliograph.toml` with the old key names. Pods of
+/// release 0.2 read that file if they restart during a rolling upgrade.
 #[test]
 fn config_map_keeps_file_with_old_key_names() {
     let Some(rendered) = render_chart(&all_features_values()) else { return };

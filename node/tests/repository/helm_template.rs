@@ -17,8 +17,8 @@ pub(crate) fn render(template: &str, values: &Value) -> String {
     out
 }
 
-/// Renders segments up to the block's `end`, and returns the remaining segments, starting with that
-/// `end`.
+/// Renders the template up to the `{{ end }}` of the current block. Returns the rest of the
+/// template, starting with that `{{ end }}`.
 fn render_block<'a>(mut segments: Segments<'a>, dot: &Value, out: &mut String) -> Segments<'a> {
     while let [(action, text), rest @ ..] = segments {
         if action.starts_with('-') {
@@ -92,8 +92,8 @@ fn evaluate(path: &str, dot: &Value) -> Value {
         return dot.clone();
     }
     let found = dot.pointer(&format!("/{}", path.trim_start_matches('.').replace('.', "/")));
-    // In Helm, `.Values` is not in scope inside `with` and `range`. Fail on such paths, and on
-    // values that do not exist.
+    // Fail if the template uses a value that does not exist. Also fail if it uses `.Values` inside
+    // `with` or `range`, where Helm does not provide it.
     assert!(
         found.is_some() || dot.is_null() || !path.starts_with(".Values"),
         "template value {path} is not defined in this scope"

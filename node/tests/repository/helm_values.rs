@@ -120,7 +120,8 @@ fn assert_config_valid(dir: &TempDir, values: &Value) {
     let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
     let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
     let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
-    // Leave out the end of the enclosing `define`.
+    // Remove the final `{{- end }}`, which closes the `define` block around this part of the
+    // template.
     let template = template.strip_suffix("{{- end }}\n").unwrap();
     let sections = render(template, values).replace("/etc/heliograph/", "");
     let config = format!("{cluster_toml}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
@@ -185,8 +186,8 @@ fn chart_app_version_matches_binary() {
     assert!(CHART_YAML.contains(&expected), "{CHART_YAML}");
 }
 
-/// The keys in these configuration sections differ between deployments, so the chart must have a
-/// value for each of them.
+/// Checks that the Helm chart has a value for every key in the operator and frontend configuration
+/// sections, because those keys differ between deployments.
 #[test]
 fn chart_exposes_all_operator_and_frontend_config_keys() {
     for section in ["operator", "push", "calls", "mesh", "mesh.billing", "mosaic"] {

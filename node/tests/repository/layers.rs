@@ -56,11 +56,11 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "heliograph-mesh",
         &[
-            // Only tests use the bridge.
+            // Only the tests of `heliograph-mesh` use the bridge crate.
             "heliograph-bridge",
             "heliograph-client",
             "heliograph-cluster-api",
-            // Only tests use the radio simulator.
+            // Only the tests of `heliograph-mesh` use the radio simulator.
             "heliograph-mesh-sim",
             "heliograph-mesh-wire",
             "heliograph-egress",
@@ -94,7 +94,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "heliograph-mosaic",
         &[
             "heliograph-cluster-api",
-            // Only tests use the Mosaic client.
+            // Only the tests of `heliograph-mosaic` use the Mosaic client.
             "heliograph-mosaic-client",
             "heliograph-mosaic-wire",
             "heliograph-server",

@@ -254,7 +254,8 @@ impl Cluster for RabbitMqCluster {
     async fn restart(&mut self, node: usize) -> Result<()> {
         self.nodes[node] = Some(self.start_node(node)?);
         self.wait_until_ready(node).await?;
-        // The check fails while any queue would lose its quorum without the other node.
+        // This command fails while stopping the node `other` would cost any queue its quorum.
+        // Success shows that the restarted node's replicas are back online.
         let other = (node + 1) % NODES;
         wait_until("all RabbitMQ queue replicas to be online", async || {
             let mut check = self.cli_command("rabbitmq-queues", other);

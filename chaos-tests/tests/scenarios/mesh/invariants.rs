@@ -24,7 +24,7 @@ pub(crate) struct MessageHistory {
     pub(crate) reason: Option<String>,
 }
 
-/// A text that a radio displayed to its user.
+/// A text message that a simulated radio displayed to its user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DisplayedText {
     /// Id of the radio that displayed the text.
@@ -36,7 +36,8 @@ pub(crate) struct DisplayedText {
 /// An account's message quota and subscription months.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AccountBalance {
-    /// Total number of messages that the plan allows in the current period.
+    /// Total number of messages that the account's subscription plan allows in the current billing
+    /// period.
     pub(crate) quota: u64,
     /// Number of messages left in the quota.
     pub(crate) remaining: u64,
@@ -56,7 +57,7 @@ impl MessageHistory {
     }
 }
 
-/// Checks that each message reached a final state and entered no state twice.
+/// Checks that each message's history ends in a final delivery state and contains no state twice.
 pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
     for message in messages {
         let states: Vec<_> = message.states.iter().map(|(state, _)| state.as_str()).collect();
@@ -141,7 +142,8 @@ pub(crate) fn check_paid_once(order: &str, payments: &[String], price: &str) -> 
 pub(crate) fn check_radio_rate_limit(messages: &[MessageHistory]) -> Result<()> {
     let mut queued_at = BTreeMap::<_, Vec<u64>>::new();
     for message in messages {
-        // Only messages that passed the radio's rate limit reach the `QUEUED` state.
+        // Count only messages that reached the `QUEUED` state. A message reaches it only if the
+        // rate limit for its radio allowed it.
         queued_at.entry(&message.radio).or_default().extend(message.entered_at("QUEUED"));
     }
     for (radio, mut queued_at) in queued_at {

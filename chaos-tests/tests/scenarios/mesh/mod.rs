@@ -32,14 +32,15 @@ use self::{
 use crate::support::RunParams;
 
 const USERS: usize = 4;
-/// Number of gateway sites. Every user sends to a radio at the first site, then to one of the other
-/// sites. A gateway needs 4 s per text, including related packets.
+/// Number of simulated sites, each with one Meshtastic gateway. Every user sends to a radio at the
+/// first site, and then to a radio at another site. A gateway needs 4 s to transmit one text
+/// message and its related packets.
 const SITES: usize = 4;
-/// Messages that each user sends to the shared radio. Together they exceed the radio's hourly
-/// limit.
+/// Number of messages that each user sends to the radio that all users write to. The messages of
+/// all users together exceed that radio's hourly limit.
 const MESSAGES_TO_SHARED_RADIO: usize = 3;
-/// Messages that each user sends to other radios. The total is one more than a burst, so one
-/// message has to wait.
+/// Number of messages that each user sends to radios other than the one that all users write to. A
+/// user's total is one more than the rate limit allows in a burst, so one message has to wait.
 const MESSAGES_TO_OTHER_RADIOS: usize = 3;
 /// Minimum time for which faults are injected. By then the gateways have sent about half of the
 /// messages.
@@ -48,7 +49,8 @@ const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
 /// 40 s apart.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The sites of one round, and each user's orders and sent messages.
+/// The state of one test round: the simulated gateway sites, and each user's orders and sent
+/// messages.
 struct Round {
     sites: Vec<Site>,
     users: Vec<(User, Vec<Order>, Vec<SentMessage>)>,
@@ -227,7 +229,8 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
         "{count} messages, {displayed_count} displayed, failed {reasons:?}; settled after \
          {elapsed:?}"
     );
-    // The round is meaningful only if some texts were displayed and the rate limit was reached.
+    // Check that the test exercised both outcomes: a radio displayed at least one message, and at
+    // least one message hit the rate limit.
     ensure!(
         displayed_count > 0 && reasons.contains(&"node_rate_limited"),
         "expected at least one displayed text and one rate-limited message"

@@ -25,7 +25,7 @@ const RADIOS: usize = 2;
 /// Delay before a disconnected gateway reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// State of a gateway's link to the cluster.
+/// State of the simulated network link between a Meshtastic gateway and the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkState {
     /// The link works normally.
@@ -36,7 +36,8 @@ pub(crate) enum LinkState {
     Blackholed,
 }
 
-/// A running gateway with its radios and its proxied link to the cluster.
+/// A simulated Meshtastic gateway and the radios in its range. The gateway connects to the cluster
+/// through a proxy, so that tests can interrupt the connection.
 pub(crate) struct Site {
     /// Ids of the radios, such as `!a1b2c3d4`. The first radio is the gateway.
     pub(crate) radios: Vec<String>,
@@ -66,7 +67,7 @@ impl Site {
         Ok(Self { radios, link, displayed, opt_out, _tasks: tasks })
     }
 
-    /// Sets the state of the gateway's link.
+    /// Interrupts or restores the network link between the gateway and the cluster.
     pub(crate) fn set_link(&self, link: LinkState) {
         self.link.send_replace(link);
     }
@@ -107,7 +108,8 @@ async fn run_proxy(
     }
 }
 
-/// Records the texts that the radios display, and sends `STOP` to the relay after an opt-out.
+/// Records the text messages that the radios display. When the test requests an opt-out, a radio
+/// sends `STOP` to the relay.
 async fn run_radios(
     mut radios: RadioSimHandle,
     displayed: Arc<Mutex<Vec<DisplayedText>>>,

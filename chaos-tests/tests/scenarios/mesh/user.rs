@@ -45,7 +45,7 @@ pub(crate) struct SentMessage {
     pub(crate) rejection: Option<String>,
 }
 
-/// A user's order for a plan.
+/// A user's order for a paid subscription plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
     /// Order id assigned by the server.
@@ -184,14 +184,16 @@ impl User {
             let number = |name: &str| {
                 subscription[name].as_u64().with_context(|| format!("{name}: {subscription}"))
             };
-            // Rounding up gives whole months, because all periods started only minutes ago.
+            // Convert the remaining time to months, rounding up. The result is exact because every
+            // subscription started only minutes ago.
             let months = |name| -> Result<u64> {
                 Ok(number(name)?.saturating_sub(unix_seconds()).div_ceil(MONTH_SECONDS))
             };
             let granted_months =
                 if subscription["plan"]["name"] == PLAN { months("until")? } else { 0 };
             if granted_months >= paid_months || Instant::now() > deadline {
-                // A repeat payment adds another month's quota immediately.
+                // Each further payment immediately adds another month's messages to the account's
+                // quota.
                 let (quota, remaining) =
                     (MONTHLY_QUOTA * months("month_ends")?, number("messages_left")?);
                 return Ok(AccountBalance { quota, remaining, granted_months, paid_months });

@@ -44,8 +44,8 @@ impl Entropy for SimEnv {
     }
 }
 
-/// The client endpoint of a node, available while the node is up. The token is canceled when the
-/// node crashes.
+/// The server through which clients connect to a simulated node, available while the node is up.
+/// Its cancellation token is canceled when the node crashes.
 #[derive(Clone, Default)]
 pub(super) struct Endpoint(watch::Sender<Option<(InProcessServer, CancellationToken)>>);
 

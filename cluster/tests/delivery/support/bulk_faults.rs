@@ -1,4 +1,5 @@
-//! Fault injection that delays or interrupts requests on the bulk lane.
+//! Fault injection that delays or fails requests on the bulk lane, the stream between two nodes
+//! that carries large transfers such as snapshots.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,8 @@ struct State {
     lost: usize,
 }
 
-/// Faults and statistics of the bulk lane, shared by all nodes of a cluster.
+/// Injected faults and request statistics for large transfers between nodes, such as snapshots.
+/// Shared by all nodes of a cluster.
 #[derive(Clone, Default)]
 pub(crate) struct BulkLaneFaults(Arc<Mutex<State>>);
 
@@ -43,7 +45,8 @@ impl BulkLaneFaults {
         self.0.lock().delay = delay;
     }
 
-    /// Fails all bulk requests after the next `calls`, until `heal` is called.
+    /// Lets the next `calls` bulk transfer requests succeed, then fails all later requests until
+    /// `heal` is called.
     pub(crate) fn fail_after(&self, calls: usize) {
         self.0.lock().fail_after = Some(calls);
     }
@@ -57,7 +60,8 @@ impl BulkLaneFaults {
         self.0.lock().lost
     }
 
-    /// Returns the total and distinct number of delivered snapshot chunks (requests over 64 KiB).
+    /// Returns how many snapshot chunks were delivered in total, and how many of them were
+    /// distinct. Every request over 64 KiB counts as a chunk.
     pub(crate) fn chunks(&self) -> (usize, usize) {
         let state = self.0.lock();
         let mut chunks: Vec<_> =
@@ -97,7 +101,8 @@ impl BulkLaneFaults {
         }
     }
 
-    /// Wraps a node's network so that these faults apply to its bulk lane.
+    /// Wraps a node's network so that the injected faults apply to its large transfers, such as
+    /// snapshots.
     pub(crate) fn wrap(&self, inner: Arc<SimNetwork>) -> Arc<dyn Network> {
         Arc::new(FaultyNetwork { inner, faults: self.clone() })
     }

@@ -67,9 +67,11 @@ pub(crate) struct Cluster {
     pub(crate) features: Vec<u64>,
     /// Simulated free space of each node's disk.
     pub(crate) disk_space: Vec<Arc<FakeDiskSpace>>,
-    /// Delay added to each log read on nodes started from now on.
+    /// Delay added to each read of the Raft log. A change affects only nodes that are started
+    /// afterward.
     pub(crate) log_read_delay: Duration,
-    /// Sampling ratio and span recorder for nodes started from now on.
+    /// The fraction of messages to trace, and the recorder for their spans. A change affects only
+    /// nodes that are started afterward.
     pub(crate) tracing: Option<(f64, Arc<SpanRecorder>)>,
 }
 
@@ -215,8 +217,8 @@ impl Cluster {
         self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
     }
 
-    /// Writes an unreferenced blob chunk to a node's disk, as left by an upload that expires at
-    /// `expires_ms`.
+    /// Writes a blob chunk that nothing refers to onto a node's disk. This simulates an abandoned
+    /// upload that expires at `expires_ms`.
     pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
         let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);

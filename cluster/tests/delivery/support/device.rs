@@ -166,8 +166,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Drains the push queue and marks its messages as delivered. Returns all pushes that are not
-    /// messages.
+    /// Takes everything from the connection's push queue and marks the messages as delivered.
+    /// Returns the other pushed items, such as notices.
     pub(crate) fn read(&mut self) -> Vec<Push> {
         let mut other = Vec::new();
         for push in self.queue.take() {

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};
 use crate::bank;
 
-/// The number of transfer clients during a backup. With this many, some transfer is always in
-/// flight.
+/// The number of clients that transfer money between accounts during a backup. With this many
+/// clients, at least one transfer is always in progress.
 const TRANSFER_CLIENTS: usize = 12;
 
 /// The id of the cluster that is restored from a backup.
@@ -39,8 +39,8 @@ impl World {
         self.with_transfers(tokio::time::sleep(duration)).await;
     }
 
-    /// Takes a backup during transfers, partitions and latency spikes, so that the shards receive
-    /// the backup request at different times.
+    /// Takes a backup while clients transfer money and the network has partitions and latency
+    /// spikes. The shards therefore receive the backup request at different times.
     pub(crate) async fn back_up(&mut self) -> Backup {
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
         let fabric = self.fabric.clone();
@@ -63,7 +63,7 @@ impl World {
             };
             tokio::time::sleep(Duration::from_secs(2)).await;
             tokio::select! {
-                biased; // Check for a finished backup first.
+                biased; // Poll the backup before the fault injection.
                 backup = take_backup(&admins) => {
                     fabric.heal();
                     fabric.reconfigure(|network| *network = SimConfig::default());
@@ -124,7 +124,7 @@ impl World {
         let mut restoring = pin!(restore(manifest, groups, None, &config, &stores, |_| ()));
         loop {
             tokio::select! {
-                biased; // Check for completion first.
+                biased; // Poll the restore before syncing the log again.
                 result = &mut restoring => {
                     result.unwrap();
                     break;

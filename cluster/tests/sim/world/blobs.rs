@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};
 use crate::clients;
 
-/// The number of large messages that no client reads, so that only a replica's own audit can repair
-/// them.
+/// The number of large messages that no client reads. Because no read triggers a repair, only a
+/// replica's background check can repair their blobs.
 const UNREAD_MESSAGES: u8 = 4;
-/// The size of each unread message in bytes, which is too large for a row.
+/// The size of each unread message in bytes. It is large enough for the message to be stored as a
+/// blob.
 const UNREAD_BYTES: usize = 70_000;
 
 impl World {
@@ -64,7 +65,8 @@ impl World {
         });
     }
 
-    /// Checks that the unread messages are on every replica again, intact and without an alarm.
+    /// Checks that every replica again has an intact blob for each message that no client reads,
+    /// and that no alarm about missing blobs is active.
     pub(crate) async fn check_blobs_repaired(&self, stored: &[BlobId]) {
         let copies = || self.blob_ids().into_iter().filter(|blob| stored.contains(blob)).count();
         let has_alarm = || {

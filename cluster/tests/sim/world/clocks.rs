@@ -44,14 +44,16 @@ impl World {
         });
     }
 
-    /// Returns the number of clock alarms. Each shard's leader raises its own.
+    /// Returns the number of active `ClockJump` alarms on all running nodes. The leader of each
+    /// shard raises a separate alarm.
     pub(crate) fn clock_alarms(&self) -> usize {
         let alarms =
             self.running.iter().flatten().flat_map(|running| running.node.alarms().list(0));
         alarms.filter(|alarm| alarm.kind == AlarmKind::ClockJump).count()
     }
 
-    /// Waits until all shards have a clock alarm, or until none has.
+    /// Waits until every shard has a `ClockJump` alarm if `are_raised` is `true`, or until no shard
+    /// has that alarm otherwise.
     pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
         let (deadline, expected) = (Instant::now() + SETTLE_TIMEOUT, usize::from(SHARDS));
         while self.clock_alarms() != if are_raised { expected } else { 0 } {
@@ -62,7 +64,8 @@ impl World {
             );
             sleep(Duration::from_millis(100)).await;
         }
-        // Wait until the leaders have recorded the clock change in their next log entry.
+        // Wait until each shard's leader has recorded the change of the wall clock in a Raft log
+        // entry.
         sleep(Duration::from_secs(2)).await;
     }
 }

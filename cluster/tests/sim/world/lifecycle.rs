@@ -66,7 +66,7 @@ impl World {
         index
     }
 
-    /// Starts to move all replicas off a node.
+    /// Starts to remove a node from the cluster, which moves all of its replicas to other nodes.
     pub(crate) async fn start_removal(&mut self, index: usize) {
         self.leaving.insert(index);
         self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
@@ -133,7 +133,8 @@ impl World {
             && zones.len() == remaining_zones.len().min(REPLICAS)
     }
 
-    /// Waits until the node's original replica of `shard` has been re-seeded or removed.
+    /// Waits until the node's original replica of `shard` has been removed, or replaced by a new
+    /// copy from the leader.
     pub(crate) async fn wait_for_reseed(&self, shard: ShardId, index: usize) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let is_original = || {

@@ -1,4 +1,5 @@
-//! Disk rollbacks in the simulated cluster, and helpers for checking alarms and salvaging messages.
+//! Simulates disks that are rolled back to an older state. Also has helpers that check alarms and
+//! recover messages from diverged replicas.
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +56,8 @@ impl World {
         self.disks[index] = snapshot.0;
     }
 
-    /// Runs quorum recovery with one stopped node as the only survivor.
+    /// Recovers the cluster from a permanent loss of quorum, using one stopped node as the only
+    /// survivor.
     pub(crate) async fn recover_from(&self, index: usize) {
         let (disk, node) = (&self.disks[index], node_id(index));
         let queued = Arc::new(Notify::new());
@@ -122,7 +124,8 @@ impl World {
         }
     }
 
-    /// Receives and acknowledges all waiting messages. Returns their numbers, sorted.
+    /// Receives and acknowledges the pending messages of all mailboxes. Returns the numbers in
+    /// their ids, sorted.
     pub(crate) async fn receive_all(&self, index: usize) -> Vec<usize> {
         let relay = self.relays.borrow()[index].clone().unwrap();
         let mut numbers = Vec::new();
@@ -167,7 +170,8 @@ impl World {
         self.admin().status(deadline()).await.unwrap().health
     }
 
-    /// Waits until every replica is re-seeded and leaderships have stopped moving.
+    /// Waits until every discarded replica has been copied again from its leader, and leaderships
+    /// have stopped moving between nodes.
     pub(crate) async fn wait_until_reseeded(&mut self) {
         sleep(Duration::from_secs(5)).await;
         self.wait_until_ready().await;
@@ -176,7 +180,8 @@ impl World {
         sleep(Duration::from_secs(6)).await;
     }
 
-    /// Runs the salvage command for a node, through the admin API of the last running node.
+    /// Runs the `salvage` admin command, which recovers or discards the messages in a node's
+    /// diverged replicas. Sends the command to the running node with the highest index.
     pub(crate) async fn salvage(
         &self,
         index: usize,

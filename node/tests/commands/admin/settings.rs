@@ -42,8 +42,8 @@ fn cluster_settings_take_effect_at_runtime() {
     let (code, problem) = nodes[2].post("/api/v1/files/send", &alice, &file).unwrap();
     assert_eq!((code, &problem["code"]), (403, &json!("feature_disabled")));
 
-    // Settings that shards enforce are replicated through the shard logs, so they apply on every
-    // node.
+    // Shards enforce some settings, such as the mailbox size. Those settings are replicated through
+    // each shard's Raft log, so they apply on every node.
     set(dir.path(), "mailbox-messages", "100");
     let sent = |number: usize| send(&nodes[number % 3], &alice, &format!("m{number}"));
     let mut numbers = 0..;
@@ -119,7 +119,8 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         // Send enough messages that each shard reports this sender's usage to the other shards.
         (0..40).for_each(|_| assert!(matches!(send(other).0, 202 | 429)));
     }
-    // Once the leaders have exchanged their usage, messages to any recipient are rejected.
+    // After the shard leaders have exchanged the sender's quota usage, the sender's messages to any
+    // recipient must be rejected.
     for other in [&recipients[0], &recipients[5]] {
         support::eventually(20, || match send(other) {
             (429, problem) if problem["code"] == "sender_quota_exceeded" => Ok(()),

@@ -7,18 +7,18 @@ use base64::{
     engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD},
 };
 
-/// The period for which a canary may be stored on disk.
+/// How long a node may keep a canary (a unique marker string in client data) on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
     /// The canary must never be stored.
     Never,
-    /// The canary may be stored encrypted until its storage key is destroyed. Its request was
-    /// rejected after being written to the log.
+    /// The marker string belongs to a request that was written to the log and then rejected. It may
+    /// stay on disk, encrypted, until its storage key is destroyed.
     Transient,
-    /// The canary is stored encrypted until its message is acknowledged or canceled and the storage
-    /// key is destroyed.
+    /// The marker string is part of a message. It stays on disk, encrypted, until the message is
+    /// acknowledged or canceled and the storage key is destroyed.
     Message,
-    /// The canary is part of a device's registration and is stored for as long as the device
+    /// The marker string is part of a device's registration and is stored for as long as the device
     /// exists.
     Device,
 }
@@ -50,7 +50,8 @@ impl Canaries {
         assert!(previous.is_none() && canary.len() >= 16, "{name}");
     }
 
-    /// Returns the names of the canaries with the given retention.
+    /// Returns the names of the canaries (marker strings) that may be stored for the period
+    /// `retention`.
     pub(super) fn names_with(&self, retention: Retention) -> BTreeSet<&'static str> {
         let matching = self.0.iter().filter(|(_, (actual, _))| *actual == retention);
         matching.map(|(name, _)| *name).collect()
@@ -112,7 +113,8 @@ fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
 /// Searches bytes for encoded canaries.
 pub(super) struct Matcher {
     needles: Vec<(&'static str, &'static str, Vec<u8>)>,
-    /// Indexes into `needles`, grouped by the first two bytes of the needle.
+    /// Indexes into `needles`, the byte patterns to search for, grouped by the first two bytes of
+    /// each pattern.
     by_prefix: Vec<Vec<usize>>,
 }
 

@@ -18,9 +18,10 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use super::canary::Matcher;
 
-/// Size of the largest row, including its framing.
+/// Size in bytes of the largest row in the state store, including its framing.
 const MAX_ROW_BYTES: usize = 70 << 10;
-/// Upper bound on the size of a log entry. A larger length field is a false match.
+/// Upper bound on the size of a log entry. If the scanner reads a larger length, the bytes at that
+/// position are not a log entry.
 const MAX_ENTRY_BYTES: usize = 8 << 20;
 /// Size of a snapshot's header. Blocks of `SNAPSHOT_BLOCK_BYTES` follow it, and only the last block
 /// may be shorter.
@@ -30,11 +31,12 @@ const SNAPSHOT_BLOCK_BYTES: usize = 65_560;
 /// The canaries found in a data directory.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ScanResult {
-    /// Canaries that are readable without any key.
+    /// Names of the canaries (marker strings) that are readable on disk without any key.
     pub(super) plaintext: BTreeSet<&'static str>,
-    /// Canaries that are readable with the node's storage keys.
+    /// Names of the canaries (marker strings) that are readable after decrypting with the node's
+    /// storage keys.
     pub(super) decrypted: BTreeSet<&'static str>,
-    /// The files in which each canary was found.
+    /// The files in which each canary (marker string) was found.
     pub(super) locations: BTreeSet<(&'static str, PathBuf)>,
 }
 
@@ -116,7 +118,8 @@ impl DiskScanner<'_> {
         if file.starts_with(b"HELIOSEA") {
             let key_id = u32::from_be_bytes(file[12..16].try_into().unwrap());
             let Some(key) = self.keys.get(&key_id).copied() else { return };
-            // Join the decrypted blocks, because a canary may span a block boundary.
+            // Join the decrypted blocks before searching, because a marker string may start in one
+            // block and end in the next.
             let blocks = file[SNAPSHOT_HEADER_BYTES..].chunks(SNAPSHOT_BLOCK_BYTES);
             let blocks = blocks.flat_map(|block| match decrypt(&key, block, block.len()) {
                 Some(mut plaintext) => {

@@ -132,8 +132,8 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
             scan_node(node, &matcher)
         };
         let mut scan = scan_after_key_rotation();
-        // A busy node may delete data just after a rotation. The next rotation then erases that
-        // data.
+        // A busy node may delete data just after a rotation of the storage keys. That data stays
+        // readable until the next rotation, so scan once more.
         if scan.decrypted != device_canaries {
             scan = scan_after_key_rotation();
         }

@@ -14,7 +14,8 @@ use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClien
 use super::canary::{Canaries, Retention};
 use crate::support::{self, DevNode, HttpClient};
 
-/// Size of a message body that is too large for a row and is stored as a blob.
+/// Size of a message body that is too large for a row of the state store, so it is stored
+/// separately as a blob.
 const LARGE_CONTENT_BYTES: usize = 100 << 10;
 
 /// A registered device and the HTTP client for its node.
@@ -188,7 +189,8 @@ fn exercise_push(alice: &TestDevice, carol: &TestDevice, canaries: &mut Canaries
     canaries.insert("push secret", Retention::Never, secret);
     let path = canaries.add_ascii("push endpoint path", Retention::Message);
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
-    // Pad the endpoint to a realistic length, which is too large for a page of rows.
+    // Pad the push endpoint URL to a realistic length. Its row is then too large to be stored in a
+    // page together with other rows.
     let endpoint = format!("http://{}/{path}{}", service.local_addr().unwrap(), "0".repeat(250));
     let body = json!({"endpoint": endpoint, "keys": {"p256dh": key, "auth": secret}});
     carol.call(200, "PUT", "/api/v1/push", &body);

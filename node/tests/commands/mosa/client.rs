@@ -95,7 +95,8 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     assert_eq!(conflict.status.code(), Some(8), "{conflict:?}");
     assert!(node.send(&["--text", "two", "--priority", "urgent"]).status.success());
 
-    // A message that cannot be decrypted yet stays pending, even with `--ack`.
+    // Hide Alice's contact file, so that the client cannot decrypt her messages. Those messages
+    // must stay pending, even with `--ack`.
     let [contact, moved] = ["alice.contact", "alice.aside"].map(|name| node.dir.path().join(name));
     fs::rename(&contact, &moved).unwrap();
     let undecryptable = node.receive(&["--ack"]);

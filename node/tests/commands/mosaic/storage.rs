@@ -78,7 +78,8 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     ];
     let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
     dev.wait_until_ready();
-    // Data that is stored before the cluster has turned on its features does not expire.
+    // Wait until the cluster has enabled all features. Mosaic data that is stored earlier never
+    // expires.
     eventually(TIMEOUT_SECONDS, || {
         let output = run(dir, "cluster status --output json");
         let status: Value = serde_json::from_str(&output).unwrap_or_default();
@@ -115,7 +116,7 @@ fn full_mosaic_disk_share_degrades_status_until_raised() {
         dev.wait_until_ready();
         dev
     };
-    // Any disk is fuller than a share of 0%.
+    // Allow Mosaic to use 0% of the disk, so that its storage always counts as full.
     let mut dev = start("0");
     wait_for_output(dir, "cluster status", "mosaic-storage-full");
     assert!(run(dir, "cluster status --output json").contains("\"degraded\""));
@@ -137,7 +138,8 @@ fn full_mosaic_disk_share_degrades_status_until_raised() {
         let output = run(dir, &format!("mosaic prune {options}"));
         assert!(output.contains(expected), "{options}: {output}");
     }
-    // Each run makes two requests per shard, so together they exceed the admin API's rate limit.
+    // Each `mosaic usage` command makes two requests per shard. The 15 commands together exceed the
+    // admin API's rate limit and must still succeed.
     for _ in 0..15 {
         let output = run(dir, "mosaic usage");
         assert!(output.contains("Total: 1 item"), "only the key schedule should remain: {output}");

@@ -304,7 +304,8 @@ fn poison_squatted_id(fixture: &Fixture) {
     assert_eq!(endpoint(dave.expose()), Value::Null);
     assert_eq!(fixture.send(1, &fixture.alice, ["dave", "after", "AAAA"]).0, 202);
 
-    // The settings are kept if the signed registration presents the API key that made them.
+    // A signed registration keeps the device's earlier settings if it includes the API key with
+    // which those settings were made.
     let fred_registration =
         json!({"device_id": "fred", "public_key": STANDARD.encode(key.public_key())});
     let (_, own_key) =
@@ -437,8 +438,8 @@ fn send_unsolicited_calls(fixture: &Fixture) {
             send_call_frame(&alice, &id("bob"), "hello").await;
         }
         send_call_frame(&attacker, &id("bob"), "it is me").await;
-        // The node processes frames in order, so the response to this message proves that the call
-        // frame was processed.
+        // A node processes a connection's frames in order. The response to this message therefore
+        // proves that the node has processed the attacker's earlier call frame.
         let rejected = attacker.send(&OutgoingMessage::new(id("bob"), "x")).await.unwrap_err();
         assert!(rejected.to_string().contains("not_accepted"), "{rejected}");
         send_call_frame(&alice, &id("bob"), "goodbye").await;

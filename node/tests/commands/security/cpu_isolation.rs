@@ -23,14 +23,15 @@ use tokio_tungstenite::{client_async, tungstenite};
 
 use crate::support::{self, HttpClient, TestProcess, eventually};
 
-/// Requests per measurement.
+/// Number of requests whose latency is measured in each test.
 const SAMPLES: usize = 41;
-/// The median latency under attack may be this many times that of the idle node.
+/// Highest allowed ratio between the median latency of a node under attack and that of an idle
+/// node.
 const MAX_SLOWDOWN: u32 = 10;
-/// Lower bound for the baseline latency, because a single scheduler time slice can exceed a smaller
-/// baseline.
+/// The idle node's latency counts as at least this value. With a smaller value, one time slice of
+/// the OS scheduler could fail the comparison.
 const MIN_BASELINE: Duration = Duration::from_millis(5);
-/// Connections that the attacker opens for each kind of flood.
+/// Number of connections that the attacker opens for each kind of flooding attack.
 const CONNECTIONS: u8 = 10;
 
 struct SingleThreadNode {
@@ -81,7 +82,8 @@ impl SingleThreadNode {
         metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
     }
 
-    /// Runs an attack, whose tasks keep running after it returns, and checks MOSA's latency.
+    /// Starts an attack on `frontend`, and checks that MOSA requests stay fast. The attack's tasks
+    /// keep running after the `attack` future has completed.
     fn assert_survives(&self, frontend: &str, attack: impl Future<Output = ()>) {
         let idle = Self::start();
         let runtime = Runtime::new().unwrap();
@@ -103,7 +105,8 @@ impl SingleThreadNode {
     }
 }
 
-/// Returns `count` distinct tags of four bytes, starting at type `first`.
+/// Returns `count` encoded Mosaic tags of 4 bytes each. Their tag types are consecutive, starting
+/// at `first`.
 fn tiny_tags(first: u16, count: u16) -> Vec<u8> {
     (first..first + count).flat_map(|kind| [[4, 0], kind.to_le_bytes()]).flatten().collect()
 }
@@ -113,8 +116,8 @@ async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
     let author = SecretKey::new(&[1; 32]);
     let connection = Arc::new(MosaicConnection::connect(address, server, None).await.unwrap());
     for nonce in 0..126 {
-        // The node rejects the records with 4,000 tags, and its rate limit on submissions allows
-        // only a few records with the maximum of 64 tags.
+        // Try records with 4,000, 64 and 0 tags. The node rejects records with 4,000 tags. Its rate
+        // limit allows only a few records with 64 tags, which is the maximum.
         let (tags, payload) = match nonce {
             0..63 => (4_000, 0),
             63..69 => (64, 15_000),
@@ -154,7 +157,8 @@ async fn flood_with_hellos(address: &str) {
     (0..2_000).for_each(|_| MosaicMessage::Hello(0, Vec::new()).encode(&mut hellos));
     let hellos = tungstenite::Message::Binary(hellos.freeze());
     let mut sockets = Vec::new();
-    // One poll of such a connection is short, so it takes many of them to delay other tasks.
+    // The node needs little time for each poll of one connection, so the attack needs many
+    // connections to delay other tasks.
     for _ in 0..10 * CONNECTIONS {
         let uri = format!("ws://{address}/").parse().unwrap();
         let request = tungstenite::ClientRequestBuilder::new(uri).with_sub_protocol("mosaic2025");

@@ -200,8 +200,8 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     assert_eq!(node.receive("bob", &[]) + node.receive("carol", &[]), 0);
     (0..3).for_each(|number| node.send("bob", number));
     node.send("carol", 5);
-    // A key rotation moves the messages from the log into rows and snapshots, encrypted with the
-    // new key.
+    // Wait for a rotation of the storage keys. It moves the messages from the Raft log into the
+    // state store and snapshots, encrypted with the new key.
     let before = node.key_files();
     support::eventually(120, || {
         let current = node.key_files();
@@ -246,7 +246,8 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
         [0; 3],
         "the remaining keys should not decrypt any message in the old copy"
     );
-    // Only the unacknowledged message may have been re-encrypted with the remaining keys.
+    // The storage keys that remain after rotation must not decrypt any acknowledged message. Only
+    // the unacknowledged message may have been re-encrypted with them.
     let mut live = DiskCopy { data_dir: live, row_keys: Vec::new() };
     for number in 0..5 {
         assert_eq!(

@@ -37,8 +37,8 @@ impl Devices {
     }
 }
 
-/// Returns the Base64 content for a message id. Ids that end in 0 get content that is too large for
-/// a row.
+/// Returns the Base64 content for a message id. If the id ends in 0, the content is large enough to
+/// be stored as a blob.
 fn content(id: &str) -> String {
     if id.ends_with('0') { "aGVsbG8h".repeat(12_000) } else { "aGVsbG8=".to_owned() }
 }
@@ -111,8 +111,8 @@ fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
     parse_json(&heliograph(&args))
 }
 
-/// Restores a backup to a new cluster of `nodes` nodes. An empty cluster runs first to generate the
-/// configuration, and its data is then replaced.
+/// Restores a backup to a new cluster of `nodes` nodes. First runs an empty cluster to generate the
+/// configuration files, then replaces that cluster's data with the backup.
 fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
     let mut dev = DevCluster::start(dir, nodes);
     let initial_nodes = dev.wait_until_ready();
@@ -222,7 +222,8 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
                  acknowledged"
             );
         }
-        // A message that was acknowledged after the backup is delivered again.
+        // The restored cluster delivers a message again if the message was acknowledged only after
+        // the backup was taken.
         assert!(found.contains(&acknowledged_after));
         // New messages get sequence numbers that the old cluster never used.
         eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
@@ -289,7 +290,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
     let rejected = store.run("somebody", &with_keys);
     assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
-    // Message `m10` is too large for a row, so the backup includes a blob.
+    // Message `m10` is large enough to be stored as a blob, so this also tests backing up blobs.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
         eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
         let output = store.run("S3RVER", &with_keys);
@@ -311,8 +312,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     dev.interrupt();
     dev.wait_for_exit();
 
-    // Restoring from the prefix fails and lists the available backups. The oldest backup has been
-    // deleted, and the keys of deleted backups are removed too.
+    // Restoring from the S3 prefix without naming a backup must fail and list the available
+    // backups. The oldest backup must have been deleted, together with its keys.
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");

@@ -112,7 +112,8 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let frame = BufReader::new(follower.0.stdout.take().unwrap()).lines().next().unwrap();
     assert_lost(&serde_json::from_str(&frame.unwrap()).unwrap());
 
-    // The first download stops at the lost chunk, and a retry returns the reason.
+    // The first download of the file ends early, at the lost chunk. A second request must fail with
+    // the error `file_lost`.
     let path = format!("/api/v1/files/{file_id}");
     let mut body = Vec::new();
     let _ = http.download(&path, &alice, None).read_to_end(&mut body);
@@ -129,8 +130,8 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     accept_loss_and_restore(dir.path(), dev, &http, &bob);
 }
 
-/// Checks that backups fail until the operator accepts the loss, and that Bob still sees the
-/// message as lost afterward.
+/// Checks that backups fail until the operator declares the missing blobs permanently lost. Then
+/// checks that Bob still sees his message as lost after a restore.
 fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
     let backup_paths =
         |name: &str| ["", "-keys"].map(|suffix| format!("{}/{name}{suffix}", dir.display()));

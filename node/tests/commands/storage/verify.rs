@@ -90,8 +90,9 @@ fn verify_detects_corruption_without_modifying_data() {
     let finding = &corrupt["damage"][0];
     assert_eq!(finding["path"], "log/0000000000000001.log", "{corrupt}");
     assert!(finding["offset"].as_u64().unwrap() > 0);
-    // The report must name at least the shard that owns the message. Other groups are unaffected if
-    // their records continue without a gap after the corruption, which depends on timing.
+    // The report must name at least the shard that stores the corrupted message. Whether it names
+    // other Raft groups depends on timing: a group is unaffected if none of its log records are
+    // missing.
     let mut groups =
         finding["groups"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
     assert!(groups.any(|name| name.starts_with("shard ")), "{finding}");
@@ -125,7 +126,8 @@ fn verify_detects_corruption_without_modifying_data() {
     restore_files(&original);
     assert_eq!(verify_json(&data_dir, 0)["sound"], true);
 
-    // Keys in another directory need `--key-dir`. Missing keys must not be reported as corruption.
+    // If the storage keys are in another directory, `verify` needs `--key-dir`. Without that flag,
+    // it must report missing keys instead of corruption.
     let keys = dir.path().join("keys elsewhere");
     fs::rename(data_dir.join("keys"), &keys).unwrap();
     let without_keys = verify(&data_dir, &[]);

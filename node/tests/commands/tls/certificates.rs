@@ -11,8 +11,8 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let mut nodes = tls_cluster::start(dir.path(), 2);
     for node in &nodes {
         node.wait_until_ready();
-        // Exactly 2 days remain during the second in which the certificates were issued, so the
-        // range is inclusive.
+        // The range includes 2.0, because exactly 2 days remain during the second in which the
+        // certificates were issued.
         assert!((1.0..=2.0).contains(&node.days_left("peer")));
         assert!((1.0..=2.0).contains(&node.days_left("client")));
         assert!(node.days_left("ca") > 3_000.0);
