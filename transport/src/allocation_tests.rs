@@ -31,6 +31,7 @@ fn encoding_never_allocates_and_decoding_allocates_at_most_twice_per_frame() {
         }
     });
     assert_eq!(frames.len(), FRAMES);
-    // Each frame may allocate its payload and the payload's reference count.
+    // Decoding may make two allocations per frame: one for the payload and one for the payload's
+    // reference count.
     assert!(reading.count_total <= 2 * FRAMES as u64, "{reading:?}");
 }

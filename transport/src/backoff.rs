@@ -22,7 +22,8 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// Returns the delay before the next attempt.
     pub(crate) fn next_delay(&mut self, rng: &mut impl Rng) -> Duration {
-        // Cap the exponent, because 2^6 × 50 ms already exceeds the maximum backoff.
+        // Double the delay at most 6 times, because 2^6 × 50 ms already exceeds the maximum
+        // backoff.
         let doubled = INITIAL_BACKOFF * 2u32.pow(self.attempts.min(6));
         self.attempts = self.attempts.saturating_add(1);
         let ceiling = doubled.min(MAX_BACKOFF);

@@ -15,17 +15,21 @@ pub(crate) enum CloseCode {
     Replaced,
     /// The remote node is not in the peer list.
     NotAPeer,
-    /// The tripwire showed that the peer's process has exited.
+    /// The peer's process has exited. This was detected by the tripwire, an idle TCP connection
+    /// that the kernel closes when the process exits.
     ProcessExited,
     /// The handshake version is unknown.
     UnknownHandshakeVersion,
     /// The peer belongs to another cluster.
     ClusterMismatch,
-    /// The claimed node id does not match the certificate or the node that was dialed.
+    /// The node id in the peer's handshake differs from the id in its certificate, or from the id
+    /// of the node that this node tried to reach.
     IdentityMismatch,
-    /// A newer incarnation of the peer has already connected.
+    /// The peer's incarnation (a counter that increases when its disk is replaced) is lower than in
+    /// an earlier connection.
     StaleIncarnation,
-    /// The node with the higher id dialed. Only the lower id may dial.
+    /// The node with the higher id opened the connection. Of any two nodes, only the one with the
+    /// lower id may do so.
     WrongDirection,
     /// The handshake is malformed.
     BadHandshake,
@@ -41,9 +45,11 @@ pub(crate) enum CloseCode {
     UnknownFrameVersion,
     /// A frame has an unknown type.
     UnknownFrameKind,
-    /// The peer finished or reset a lane's stream.
+    /// The peer closed or reset a lane (a QUIC stream that must stay open as long as the
+    /// connection).
     LaneClosed,
-    /// The peer opened more streams than there are lanes.
+    /// The peer opened more QUIC streams than the fixed number that the protocol defines for a
+    /// connection.
     TooManyStreams,
     /// An internal error occurred on this node.
     Internal,
@@ -111,10 +117,11 @@ pub(crate) fn is_handshake_rejection(error: &ConnectionError) -> bool {
     match error {
         // The peer closed the connection with an application close code.
         ConnectionError::ApplicationClosed(_) => true,
-        // This node rejected the peer's certificate.
+        // A transport error during the handshake means that this node rejected the peer's
+        // certificate.
         ConnectionError::TransportError(_) => true,
-        // A TLS alert means that the peer rejected this node's certificate. Lower codes come from a
-        // node that is not serving yet.
+        // An error code in the range of TLS alerts means that the peer rejected this node's
+        // certificate. A lower error code means that the peer is not accepting connections yet.
         ConnectionError::ConnectionClosed(close) => u64::from(close.error_code) >= TLS_ALERT_BASE,
         _ => false,
     }

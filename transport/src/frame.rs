@@ -1,4 +1,5 @@
-//! Encodes and incrementally decodes the frames on a lane. This module does no I/O.
+//! Encodes and incrementally decodes the frames that nodes exchange on a lane (a long-lived QUIC
+//! stream). This module does no I/O.
 //!
 //! The layout is specified in `docs/reference/node-protocol.md`. All integers are big-endian:
 //!
@@ -19,19 +20,21 @@ pub(crate) const FRAME_VERSION: u8 = 1;
 /// Size of the length field, in bytes.
 const PREFIX_BYTES: usize = 4;
 
-/// Size of the fields between the length and the payload: version, kind, request id and deadline.
+/// Size in bytes of the frame header without its length field. It covers the version, frame kind,
+/// request id and deadline.
 const FIELDS_BYTES: usize = 1 + 1 + 8 + 4;
 
 /// Total size of a frame header, in bytes.
 pub(crate) const HEADER_BYTES: usize = PREFIX_BYTES + FIELDS_BYTES;
 
-/// Rejection reason: the handler declined the request.
+/// Reason code in a rejection frame: the receiving node's handler declined to process the request.
 pub(crate) const REJECT_DECLINED: u8 = 0;
 
 /// Rejection reason: the caller has too many calls in flight.
 pub(crate) const REJECT_BUSY: u8 = 1;
 
-/// Rejection reason: the handler failed, and may have processed the request.
+/// Reason code in a rejection frame: the receiving node's handler failed, and may have processed
+/// the request.
 pub(crate) const REJECT_FAILED: u8 = 2;
 
 /// The type of a frame.
@@ -80,8 +83,8 @@ pub(crate) struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Encodes the header for a payload of `payload_bytes`. The caller must have checked the size
-    /// against [`MAX_FRAME_BYTES`].
+    /// Encodes this frame header for a payload that is `payload_bytes` long. The caller must have
+    /// checked that the payload does not exceed [`MAX_FRAME_BYTES`].
     pub(crate) fn encode(&self, payload_bytes: usize) -> [u8; HEADER_BYTES] {
         assert!(payload_bytes <= MAX_FRAME_BYTES, "the limit is checked before a frame is queued");
         let length = (FIELDS_BYTES + payload_bytes) as u32;
@@ -104,7 +107,8 @@ pub(crate) struct Frame {
     pub(crate) payload: Bytes,
 }
 
-/// A frame decoding error. The lane cannot be read any further after it.
+/// An error while decoding a frame from a peer. After this error, the rest of the stream cannot be
+/// decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     /// The length field exceeds the limit or is too small for the header.
@@ -167,8 +171,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Validates the length and version as soon as they arrive, so that a peer cannot occupy a lane
-    /// by sending garbage slowly.
+    /// Validates a frame's length and version fields as soon as they arrive, before the header is
+    /// complete. A peer therefore cannot block the stream by slowly sending invalid data.
     fn check_prefix(&self) -> Result<(), FrameError> {
         if self.header_filled >= PREFIX_BYTES {
             payload_bytes(&self.header)?;

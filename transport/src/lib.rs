@@ -1,7 +1,8 @@
 //! RPC transport between the nodes of a cluster.
 //!
-//! This crate carries opaque payloads between nodes over ordered lanes. The [`Network`] trait has a
-//! QUIC implementation and a simulated one. Both pass the same contract tests.
+//! This crate carries opaque payloads between nodes over lanes, which are long-lived streams that
+//! keep their payloads in order. The [`Network`] trait has a QUIC implementation and a simulated
+//! one. Both pass the same contract tests.
 //!
 //! - [`quic`]: the production network, over QUIC with mutual TLS.
 //! - [`sim`]: a deterministic network for tests, with crashes and partitions.

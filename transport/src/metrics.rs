@@ -25,31 +25,60 @@ const TRIPWIRES_BROKEN: &str = "heliograph_transport_tripwires_broken_total";
 /// Names and help texts of the counters.
 pub const COUNTERS: &[(&str, &str)] = &[
     (CALLS, "Calls to peers, by outcome"),
-    (NOTIFICATIONS_DROPPED, "Notifications dropped before they could be queued on a lane"),
+    (
+        NOTIFICATIONS_DROPPED,
+        "One-way notifications to peers that were dropped before they could be queued for \
+         sending",
+    ),
     (HANDLER_PANICS, "Panics while handling a peer's call or notification; any panic is a bug"),
-    (SENT_BYTES, "Frame bytes written to QUIC, by lane"),
-    (RECEIVED_BYTES, "Frame bytes read from QUIC, by lane"),
-    (CONNECTS, "Peer connections established, by connection type (control, bulk)"),
+    (
+        SENT_BYTES,
+        "Frame bytes sent to peers over QUIC, by lane (type of stream: urgent, shared, bulk)",
+    ),
+    (
+        RECEIVED_BYTES,
+        "Frame bytes received from peers over QUIC, by lane (type of stream: urgent, shared, \
+         bulk)",
+    ),
+    (
+        CONNECTS,
+        "Peer connections established, by connection type (control: normal traffic, bulk: large \
+         transfers)",
+    ),
     (DIALS_FAILED, "Failed attempts to connect to a peer"),
     (REJECTED_HANDSHAKES, "Handshakes rejected by this node, by reason"),
     (VIOLATIONS, "Peer connections closed because of a protocol violation"),
-    (TRIPWIRES_BROKEN, "Peer process exits detected by a tripwire connection"),
+    (
+        TRIPWIRES_BROKEN,
+        "Exits of peer processes that were detected because the idle TCP connection (tripwire) \
+         to the peer closed",
+    ),
 ];
 /// Names and help texts of the gauges.
 pub const GAUGES: &[(&str, &str)] = &[
     (SERVED_CALLS, "Calls from peers currently being served"),
-    (LANE_QUEUE_FRAMES, "Frames queued and not yet written to QUIC, by lane"),
-    (CONNECTED_PEERS, "Peers with an established control connection"),
+    (
+        LANE_QUEUE_FRAMES,
+        "Frames for peers that are queued and not yet written to QUIC, by lane (type of stream: \
+         urgent, shared, bulk)",
+    ),
+    (
+        CONNECTED_PEERS,
+        "Peers with an established control connection (the main QUIC connection between two \
+         nodes)",
+    ),
 ];
 /// Names and help texts of the histograms.
 pub const HISTOGRAMS: &[(&str, &str)] = &[(
     CALL_DURATION,
-    "Time from queuing a request to receiving its response, by lane; successful calls only",
+    "Time from queuing a request to a peer to receiving its response, by lane (type of stream); \
+     successful calls only",
 )];
 /// Label values for the outcome of a call.
 const OUTCOMES: [&str; 7] =
     ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "rejected"];
-/// Label values for rejected handshakes, taken from the close codes' reasons.
+/// Values of the `reason` label on the metric for rejected handshakes. Each value is the reason
+/// text of a `CloseCode`.
 const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NotAPeer.reason(),
     CloseCode::UnknownHandshakeVersion.reason(),
@@ -60,8 +89,8 @@ const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NoCommonProtocol.reason(),
     CloseCode::DuplicateIdentity.reason(),
 ];
-/// Label values for lane kinds. Lane keys are not used as labels, because their number is
-/// unbounded.
+/// Values of the `lane` metric label, one for each type of stream to a peer. The key in
+/// `Lane::Shared` is not used as a label, because the number of keys is unbounded.
 const LANES: [&str; 3] = ["urgent", "shared", "bulk"];
 
 /// Label values whose series are initialized at startup.
@@ -150,12 +179,13 @@ impl Metrics {
         }
     }
 
-    /// Returns the gauge of frames queued on `lane`.
+    /// Returns the gauge of frames that wait to be sent to peers on streams of the same type as
+    /// `lane`.
     pub(crate) fn lane_queue_frames(&self, lane: Lane) -> &Gauge {
         &self.lane_queue_frames[lane_index(lane)]
     }
 
-    /// Returns the counter of bytes sent on `lane`.
+    /// Returns the counter of bytes sent to peers on streams of the same type as `lane`.
     pub(crate) fn sent_bytes(&self, lane: Lane) -> &Counter {
         &self.sent_bytes[lane_index(lane)]
     }

@@ -34,31 +34,39 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Number of lanes that [`Lane::Shared`] keys are spread over.
+/// Number of QUIC streams (lanes) to each peer that carry [`Lane::Shared`] traffic. The sender's
+/// key selects one of them.
 ///
-/// With 8 lanes, one Raft group's large append does not block the others, and a lane's writer can
-/// still batch several frames per packet.
+/// With 8 streams, a large append of one Raft group does not block the other groups. Each stream
+/// still has enough traffic to send several frames per packet.
 pub const SHARED_LANES: u32 = 8;
 
-/// The lane that carries a payload to a peer. Payloads on one lane stay in order, and lanes do not
-/// block each other.
+/// Selects the long-lived stream (lane) that carries a payload to a peer. Payloads on the same lane
+/// arrive in order. A blocked lane does not delay the other lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Lane 0 of the control connection, for votes, heartbeats and leadership transfers.
+    /// The stream for Raft votes, heartbeats and leadership transfers. It is the first stream on
+    /// the main (control) connection to the peer.
     Urgent,
-    /// A shared lane of the control connection, selected by a key such as the Raft group. The
-    /// receiver sees only `key % SHARED_LANES`.
+    /// One of several general-purpose streams on the main (control) connection to the peer. The
+    /// value is a key, such as a Raft group id, that selects the stream. The receiver sees only
+    /// `key % SHARED_LANES`.
     Shared(u32),
-    /// The separate connection for snapshots and blobs, which never delays the control connection.
-    /// It emits no [`PeerEvent`], and it may connect later or fail independently.
+    /// A separate connection for large transfers such as snapshots and files, so that they never
+    /// delay the main (control) connection.
+    ///
+    /// This connection emits no [`PeerEvent`]. It may be established later than the control
+    /// connection, and may fail independently.
     Bulk,
 }
 
 impl Lane {
-    /// Total number of lanes: one urgent, the shared lanes and one bulk.
+    /// Number of distinct lanes (streams to a peer): one for `Urgent`, `SHARED_LANES` for `Shared`
+    /// and one for `Bulk`.
     pub(crate) const COUNT: u8 = SHARED_LANES as u8 + 2;
 
-    /// Returns the lane's number. The urgent lane is 0, the shared lanes follow, and bulk is last.
+    /// Returns a number that identifies this lane (stream to a peer). `Urgent` is 0, the `Shared`
+    /// lanes start at 1, and `Bulk` has the highest number.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Urgent => 0,
@@ -67,7 +75,8 @@ impl Lane {
         }
     }
 
-    /// Returns the lane with the given number, which must be below [`Self::COUNT`].
+    /// Converts a number that `Lane::number` returned back into a `Lane`. The number must be below
+    /// [`Self::COUNT`].
     pub(crate) fn from_number(number: u8) -> Self {
         match number {
             0 => Self::Urgent,
@@ -85,9 +94,9 @@ pub enum CallError {
     /// elsewhere.
     #[error("node {0} is not connected")]
     NotConnected(NodeId),
-    /// The lane's queue is full, or the peer is at its limit of concurrent calls. The request was
-    /// not processed. Retry after a backoff.
-    #[error("the lane to node {0} is full")]
+    /// The send queue to the peer is full, or the peer is at its limit of concurrent calls. The
+    /// request was not processed. Retry after a backoff.
+    #[error("node {0} is overloaded, or the send queue to it is full")]
     Overloaded(NodeId),
     /// The payload exceeds [`MAX_FRAME_BYTES`] and was not sent.
     #[error("payload of {bytes} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
@@ -102,8 +111,8 @@ pub enum CallError {
     /// The deadline passed. The peer may have processed the request.
     #[error("node {0} did not respond before the deadline")]
     DeadlineExceeded(NodeId),
-    /// The peer rejected the request without processing it, for example because of an unknown
-    /// version or a shutdown.
+    /// The peer rejected the request without processing it. For example, the peer does not know the
+    /// request's version or is shutting down.
     #[error("node {0} rejected the request")]
     Rejected(NodeId),
 }
@@ -126,7 +135,7 @@ pub enum NotifyError {
     #[error("node {0} is not connected")]
     NotConnected(NodeId),
     /// The lane's queue is full.
-    #[error("the lane to node {0} is full")]
+    #[error("the send queue to node {0} is full")]
     Overloaded(NodeId),
     /// The payload exceeds [`MAX_FRAME_BYTES`].
     #[error("the payload is too large")]
@@ -141,21 +150,24 @@ pub enum NotifyError {
 pub enum PeerEvent {
     /// The control connection to the peer is established.
     Connected(NodeId),
-    /// The control connection closed. Calls in flight failed with [`CallError::ConnectionLost`].
+    /// The main (control) connection to the peer closed. Calls that were waiting for a response
+    /// failed with [`CallError::ConnectionLost`].
     Disconnected(NodeId),
-    /// The peer's process exited, and its kernel closed the tripwire. This arrives within
-    /// milliseconds of a `kill -9`, long before QUIC times out.
+    /// The peer's process exited. Its kernel closed the tripwire, an idle TCP connection that
+    /// exists only to detect this. The event arrives within milliseconds of a `kill -9`, long
+    /// before QUIC times out.
     TripwireBroken(NodeId),
 }
 
 /// Handles calls, notifications and events from peers. The methods run on the network's tasks and
 /// must return quickly.
 pub trait Handler: Send + Sync + 'static {
-    /// Handles a call from the TLS-authenticated peer `from`. Returning `None` fails the call with
-    /// [`CallError::Rejected`].
+    /// Handles a request from the peer `from`, which TLS has authenticated. Returning `None` fails
+    /// the call with [`CallError::Rejected`].
     ///
-    /// A peer's calls on one lane are first polled in the order of its calls and notifications, but
-    /// may complete in any order. The future is dropped at the deadline.
+    /// Calls and notifications that a peer sends on the same lane (stream) are started in the order
+    /// they were sent. Calls may complete in any order. The returned future is dropped at
+    /// `deadline`.
     fn call(
         self: Arc<Self>,
         from: NodeId,
@@ -171,7 +183,8 @@ pub trait Handler: Send + Sync + 'static {
     fn on_peer_event(&self, event: PeerEvent);
 }
 
-/// A node's interface for sending calls and notifications to its peers.
+/// The interface through which a node sends requests and one-way notifications to the other nodes
+/// of the cluster.
 pub trait Network: Send + Sync + 'static {
     /// Returns this node's id.
     fn local_id(&self) -> NodeId;
@@ -202,8 +215,8 @@ pub trait Network: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// Sends a one-way notification. Notifications may be lost, but are never reordered within a
-    /// lane.
+    /// Sends a one-way notification to the node `to`. Notifications may be lost, but those sent on
+    /// the same lane (stream) are never reordered.
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError>;
 
     /// Closes all connections. Calls in flight fail with [`CallError::ConnectionLost`].

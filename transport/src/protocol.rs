@@ -2,7 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-/// The oldest supported protocol version, which the previous release uses.
+/// The oldest version of the node-to-node protocol that this release supports. The previous release
+/// uses this version.
 pub const MIN_PROTOCOL: u16 = 1;
 
 /// The newest supported protocol version. Version 2 added capabilities to the handshake.
@@ -27,7 +28,8 @@ impl ProtocolRange {
     /// The protocol versions that this release supports.
     pub const CURRENT: Self = Self { min: MIN_PROTOCOL, max: MAX_PROTOCOL };
 
-    /// The range of the first release, whose handshake does not include one.
+    /// The range that contains only protocol version 1. It is assumed for peers that run the first
+    /// release, because their handshake contains no version range.
     pub const V1: Self = Self { min: 1, max: 1 };
 
     /// Returns the newest version in both ranges, or `None` if they do not overlap.
@@ -53,7 +55,8 @@ pub struct Capabilities {
     /// Random id of the process, which distinguishes two processes that claim the same node id. It
     /// is 0 if the handshake does not include one.
     pub boot_id: u64,
-    /// Human-readable build version in printable ASCII. It is truncated to 32 bytes.
+    /// Human-readable version of the node's software, in printable ASCII. The handshake carries
+    /// only the first 32 bytes.
     pub build: Arc<str>,
 }
 
@@ -64,7 +67,8 @@ impl Capabilities {
         Self { protocols: ProtocolRange::CURRENT, features, boot_id, build }
     }
 
-    /// Returns the implied capabilities of a peer that uses protocol version 1.
+    /// Returns the capabilities to assume for a peer that uses protocol version 1, whose handshake
+    /// contains no capabilities.
     pub(crate) fn v1() -> Self {
         Self { protocols: ProtocolRange::V1, features: 0, boot_id: 0, build: "".into() }
     }
@@ -76,7 +80,7 @@ impl Capabilities {
     }
 }
 
-/// The result of the handshake with a connected peer.
+/// The protocol version and capabilities of a connected peer, as determined by the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The negotiated protocol version.

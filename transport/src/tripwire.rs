@@ -1,11 +1,12 @@
-//! Fast crash detection with an idle TCP connection between each pair of nodes.
+//! Fast crash detection with a tripwire, which is an idle TCP connection between two nodes.
 //!
-//! When a process exits for any reason, the kernel closes its sockets. The TCP peer sees this
-//! within milliseconds, while QUIC would wait for its idle timeout. A tripwire carries no data. It
-//! is authenticated by a random token that was exchanged over the QUIC control connection.
+//! When a process exits for any reason, the kernel closes its sockets. The other node sees the TCP
+//! connection close within milliseconds, while QUIC would wait for its idle timeout. A tripwire
+//! carries no application data. It is authenticated by a random token that the nodes exchanged over
+//! QUIC.
 //!
-//! A node that closes a tripwire while it keeps running calls [`send_bye`] first. A close without
-//! that byte means that the process exited.
+//! If a node closes a tripwire but keeps running, it first sends a goodbye byte with [`send_bye`].
+//! A tripwire that closes without this byte means that the peer's process exited.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,17 +21,20 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that the dialer sends before its token. The last byte is the version.
+/// First bytes that a node sends after it opens a tripwire (the TCP connection for crash
+/// detection). The last byte is the protocol version. The authentication token follows.
 const PREFACE: &[u8; 5] = b"HGTW\x01";
 
-/// Byte that the acceptor sends to confirm a valid token.
+/// Byte that the listening node sends to confirm that the connecting node's authentication token is
+/// valid.
 const ACCEPTED: u8 = b'K';
 
-/// Byte that a node sends before closing a tripwire while it keeps running.
+/// Byte that a node sends before it deliberately closes a tripwire (the TCP connection for crash
+/// detection). It tells the peer that the node's process has not exited.
 const BYE: u8 = b'B';
 
-/// Timeout for connecting and authenticating a tripwire. 2 s covers two round trips on any cluster
-/// network.
+/// Timeout for opening and authenticating a tripwire (the TCP connection for crash detection). 2 s
+/// is enough for two round trips on any cluster network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum concurrent unauthenticated connections. Further ones are dropped. 64 is several times
@@ -43,7 +47,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after a failed accept. Without free file descriptors, an immediate retry would fail again.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A secret that ties a tripwire to its QUIC connection. It is never logged.
+/// A secret that authenticates a tripwire (the TCP connection for crash detection) and links it to
+/// a QUIC connection. It is never logged.
 #[derive(Clone)]
 pub(crate) struct Token([u8; Self::BYTES]);
 
@@ -82,24 +87,27 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The way in which a tripwire closed.
+/// The reason that a tripwire (the TCP connection for crash detection) closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TripwireEnd {
-    /// The connection closed without a goodbye byte, so the peer's process has exited.
+    /// The peer's process has exited. The TCP connection closed without the goodbye byte that a
+    /// running process sends first.
     Broken,
-    /// The peer closed the tripwire deliberately, or the network failed. The process may still be
-    /// running.
+    /// The peer closed the TCP connection deliberately, or the network failed. The peer's process
+    /// may still be running.
     Lost,
 }
 
-/// Accepts tripwire connections that present a registered token.
+/// Accepts tripwires (TCP connections for crash detection) from peers. Each connection must present
+/// an authentication token that was registered with this listener.
 pub(crate) struct Listener {
     listener: TcpListener,
     expected: Mutex<Vec<(Token, mpsc::Sender<TcpStream>)>>,
     handshake_permits: Arc<Semaphore>,
 }
 
-/// Keeps a token registered with the listener until dropped.
+/// Receives the tripwires (TCP connections for crash detection) that authenticate with one token.
+/// Dropping this value makes the token invalid.
 pub(crate) struct TokenRegistration {
     listener: Arc<Listener>,
     token: Token,
@@ -118,7 +126,8 @@ impl Listener {
         })
     }
 
-    /// Registers `token`, so that a peer that presents it can connect one tripwire at a time.
+    /// Makes `token` valid for authenticating a tripwire (the TCP connection for crash detection).
+    /// At most one authenticated connection at a time can wait in the returned registration.
     pub(crate) fn register(self: &Arc<Self>, token: Token) -> TokenRegistration {
         let (sender, streams) = mpsc::channel(1);
         self.expected.lock().push((token.clone(), sender));
@@ -143,13 +152,19 @@ impl Listener {
                         let result =
                             timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
                         if !matches!(result, Ok(Ok(()))) {
-                            tracing::debug!("dropped unauthenticated tripwire connection");
+                            tracing::debug!(
+                                "dropped unauthenticated tripwire connection (TCP connection \
+                                 for crash detection)"
+                            );
                         }
                         drop(permit);
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept tripwire connection");
+                    tracing::warn!(
+                        %error,
+                        "failed to accept tripwire connection (TCP connection for crash detection)"
+                    );
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -168,7 +183,8 @@ impl Listener {
                 .find(|(registered, _)| *registered == token)
                 .map(|(_, streams)| streams.clone())
         };
-        // Reserving fails if another tripwire for this token is already queued.
+        // Reserve space to hand this connection to the token's owner. This fails if another
+        // connection with the same token is already waiting.
         let slot = streams.as_ref().and_then(|streams| streams.try_reserve().ok());
         let (true, Some(slot)) = (preface == PREFACE, slot) else {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -181,7 +197,7 @@ impl Listener {
 }
 
 impl TokenRegistration {
-    /// Waits for the next tripwire that presents the token.
+    /// Waits for the next TCP connection that authenticates with this registration's token.
     pub(crate) async fn accept(&mut self) -> Option<TcpStream> {
         self.streams.recv().await
     }
@@ -193,10 +209,11 @@ impl Drop for TokenRegistration {
     }
 }
 
-/// Connects a tripwire and authenticates it with `token`.
+/// Opens a tripwire (the TCP connection for crash detection) to `address`, and authenticates it
+/// with `token`.
 ///
-/// Uses the IP address of `local` as the source if it is specific. On a host with several
-/// addresses, firewalls expect the configured one.
+/// Uses the IP address of `local` as the source address, unless it is a wildcard address. On a host
+/// with several addresses, firewalls expect traffic to come from the configured address.
 pub(crate) async fn dial(
     address: SocketAddr,
     local: SocketAddr,
@@ -225,25 +242,29 @@ async fn connect(address: SocketAddr, local: SocketAddr) -> io::Result<TcpStream
     socket.connect(address).await
 }
 
-/// Waits until the tripwire closes and returns how it closed.
+/// Waits until a tripwire (the TCP connection for crash detection) closes. The result shows whether
+/// the peer's process exited.
 pub(crate) async fn wait_for_close(stream: &mut TcpStream) -> TripwireEnd {
     match stream.read_u8().await {
-        // The peer sent the goodbye byte or unexpected data.
+        // The peer sent its goodbye byte or unexpected data. In both cases, the peer's process was
+        // still running.
         Ok(_) => TripwireEnd::Lost,
         Err(error) => match error.kind() {
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe => TripwireEnd::Broken,
-            // Timeouts and unreachable hosts indicate a network problem, not a process exit.
+            // Other errors, such as a timeout or an unreachable host, indicate a network problem.
+            // They do not show that the peer's process exited.
             _ => TripwireEnd::Lost,
         },
     }
 }
 
-/// Notifies the peer that the tripwire is closing although this process keeps running.
+/// Sends the goodbye byte on a tripwire (the TCP connection for crash detection). The peer then
+/// does not mistake the closing of the connection for a crash.
 pub(crate) async fn send_bye(stream: &mut TcpStream) {
-    // The send buffer is empty, so the write does not block. An error means that the tripwire is
-    // already closed.
+    // The write does not block, because nothing else is in the socket's send buffer. An error can
+    // be ignored, because it means that the connection is already closed.
     let _ = stream.write_all(&[BYE]).await;
 }
 
@@ -261,7 +282,8 @@ mod tests {
     const UNSPECIFIED_ADDR: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
-    /// Returns a listener and both ends of an authenticated tripwire.
+    /// Starts a listener and opens an authenticated tripwire (the TCP connection for crash
+    /// detection) to it. Returns the listener and both ends of the connection.
     async fn connected_pair() -> (Arc<Listener>, SocketAddr, TokenRegistration, TcpStream, TcpStream)
     {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());

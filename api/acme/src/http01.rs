@@ -65,7 +65,8 @@ impl Http01Server {
         }
         let location = self.redirect_url(request);
         let mut response = text(StatusCode::PERMANENT_REDIRECT, format!("Moved to {location}\n"));
-        // Every valid URI is also a valid header value.
+        // This conversion is not expected to fail, because every valid URI is also a valid header
+        // value.
         if let Ok(location) = HeaderValue::from_str(&location) {
             response.headers_mut().insert(header::LOCATION, location);
         }

@@ -248,7 +248,8 @@ impl Inner {
                 continue;
             }
             tracing::info!(?names, "ordering ACME certificate");
-            // Time out before the lease expires, so that two nodes never order at the same time.
+            // Only the node that holds the renewal lease may order a certificate. Stop the order
+            // before that lease expires, so that two nodes never order at the same time.
             let result = order_certificate(&self.config, names, &self.https, entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
             match result {
@@ -261,8 +262,10 @@ impl Inner {
         }
     }
 
-    /// Returns the time until renewal and the DNS names to order. A zero duration means that this
-    /// node has acquired the lease and must order now.
+    /// Returns the time until the certificate must be renewed, and the DNS names to order it for.
+    ///
+    /// If renewal is due, tries to acquire the lease that lets only one node order. A zero duration
+    /// means that this node now holds the lease and must order the certificate.
     async fn poll_renewal(
         &self,
         entities: &Entities,

@@ -70,7 +70,8 @@ pub(crate) async fn order_certificate(
     if let Err(instant_acme::Error::Api(problem)) = &order
         && problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:accountDoesNotExist")
     {
-        // The next attempt creates a new account.
+        // The CA no longer knows the stored ACME account. Delete it, so that the next attempt to
+        // order a certificate creates a new account.
         let delete = renewal_state::delete_account;
         entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), delete).await?;
     }

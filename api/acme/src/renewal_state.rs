@@ -87,7 +87,8 @@ pub(crate) enum ChallengeResponse {
 }
 impl Row for ChallengeResponse {}
 
-/// The exclusive right to order a certificate, with the number of consecutive attempts.
+/// A time-limited lock that lets only one node order a certificate. It also counts the attempts to
+/// order since the last success.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct RenewalLease {
     expires_at_ms: u64,
@@ -95,23 +96,26 @@ struct RenewalLease {
 }
 impl Row for RenewalLease {}
 
-/// Returns the id of the entity that stores all ACME state.
+/// Returns the id of the entity (a group of replicated rows) that stores all ACME state.
 pub(crate) fn entity_id() -> EntityId {
     EntityId::new(CERTIFICATES, "clients").expect("the constant is a valid entity key")
 }
 
-/// Returns the milliseconds until a certificate must be ordered, and the DNS names to order.
+/// Returns the milliseconds until a certificate must be ordered, and the DNS names to order it for.
 ///
-/// A node ignores its own configuration if the certificate was ordered after the node loaded that
-/// configuration. Otherwise, nodes with different configurations would replace each other's
-/// certificates forever.
+/// The current certificate may have been ordered after this node loaded its configuration. In that
+/// case, the certificate's names are used instead of the configured names. Otherwise, nodes with
+/// different configurations would replace each other's certificates forever.
 pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
 ) -> Result<(u64, Vec<String>), TxnError> {
-    // Certificates expire by the wall clock, whether or not a jump has been confirmed.
+    // Use the wall clock, because certificates expire in real time. The cluster's replicated clock
+    // (`txn.now()`) does not follow a large jump of the wall clock until the jump is confirmed.
     let now_ms = txn.wall_clock()?;
-    // A request that is dated in the future was made while the clock was wrong.
+    // A certificate is newer than this node's configuration if its order time is in this range. An
+    // order time far in the future does not count, because it was recorded while the clock was
+    // wrong.
     let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
     let (due_ms, names) = match txn.get::<CertificateRow>("")? {
         Some(certificate) if recent.contains(&certificate.requested_at_ms) => {
@@ -129,8 +133,10 @@ pub(crate) fn next_renewal(
     ))
 }
 
-/// Acquires the renewal lease if renewal is due. Returns the result of [`next_renewal`] from before
-/// the lease was acquired.
+/// If the certificate is due for renewal, acquires the lease that lets only this node order a new
+/// one.
+///
+/// Returns what [`next_renewal`] returned before the lease was acquired.
 pub(crate) fn acquire_lease(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
@@ -166,7 +172,8 @@ pub(crate) fn put_account(txn: &mut Transaction<'_>, account: &AccountRow) -> Re
     Ok(())
 }
 
-/// Replaces the challenge responses that all nodes serve.
+/// Replaces the stored responses to ACME challenges. Every node serves these responses to the
+/// certificate authority.
 pub(crate) fn set_challenges(
     txn: &mut Transaction<'_>,
     challenges: &[(String, ChallengeResponse)],
@@ -180,7 +187,8 @@ pub(crate) fn set_challenges(
     Ok(())
 }
 
-/// Returns the pending challenge responses, keyed by DNS name or token.
+/// Returns the stored responses to pending ACME challenges, keyed by DNS name (TLS-ALPN-01) or
+/// token (HTTP-01).
 pub(crate) fn challenges(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, ChallengeResponse)>, TxnError> {
@@ -295,7 +303,8 @@ mod tests {
             (0, "a.org".into()),
             "changing the CA should trigger a new order"
         );
-        // A node with an outdated configuration must not replace the newer certificate.
+        // This node loaded its configuration before the current certificate was ordered. It must
+        // keep that certificate, even though its configuration lists different names.
         assert_eq!(
             next_renewal(&mut entity, &desired(&["c.org"], 9)),
             (renewal_wait_ms, "a.org b.org".into())

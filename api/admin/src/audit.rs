@@ -1,7 +1,8 @@
-//! Cluster-wide audit log of admin API changes and their response status.
+//! Cluster-wide audit log of the changes requested through the admin API, with the HTTP status of
+//! each response.
 //!
-//! The most recent entries are stored as rows of an entity. An entry contains no request data other
-//! than a node id.
+//! The most recent log entries are stored in the cluster as replicated rows. The only request
+//! parameter that a log entry contains is a node id.
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
@@ -16,11 +17,11 @@ use tokio::sync::mpsc;
 use crate::deadline::deadline;
 
 pub(crate) const AUDIT: EntityKind = EntityKind(41);
-/// Maximum number of entries. The oldest are deleted first. Each append reads all entries, so the
-/// limit is small.
+/// Maximum number of entries in the audit log. The oldest entries are deleted first. The limit is
+/// small because each append reads the whole log.
 const MAX_ENTRIES: usize = 500;
-/// Maximum number of events queued while the audit entity has no leader. Further events appear only
-/// in the node's own log.
+/// Maximum number of audit events that wait in memory, for example while the Raft group that stores
+/// the audit log has no leader. Further events appear only in the node's own log output.
 const QUEUE_CAPACITY: usize = 64;
 /// Start and end of the key range for audit entries. In ASCII, '0' follows '/'.
 const ENTRY_KEY_RANGE: [&str; 2] = ["entry/", "entry0"];
@@ -68,7 +69,8 @@ impl AuditLog {
 
     /// Queues an event to be written to the audit log.
     pub(crate) fn record(&self, event: AuditEvent) {
-        // Unauthenticated and rate-limited requests are not operator actions.
+        // Do not audit requests that failed authentication (401) or were rate limited (429),
+        // because they are not actions of an operator.
         let is_authorized = !matches!(event.status, Some(401 | 429));
         if is_authorized
             && !UNAUDITED_ROUTES.contains(&event.route)

@@ -1,4 +1,5 @@
-//! Backup endpoints, which create snapshots of Raft groups and download snapshots and blobs.
+//! Admin API endpoints for backups. They create snapshots of the Raft groups, and let the client
+//! download the snapshots and the blobs (large data stored outside the Raft log).
 
 use std::time::Duration;
 
@@ -68,7 +69,7 @@ pub(crate) async fn read_snapshot_chunk(
     Ok(binary_response(chunk))
 }
 
-/// Reads one chunk of a blob.
+/// Returns one chunk of a blob (a file or large message stored outside the Raft log) for a backup.
 pub(crate) async fn read_blob_chunk(
     admin: &dyn ClusterAdmin,
     ctx: &mut RequestContext,

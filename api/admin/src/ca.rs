@@ -16,7 +16,8 @@ use crate::deadline::deadline;
 
 pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
 
-/// The CA that signs node certificates. Like all entity rows, it is encrypted at rest.
+/// The certificate authority (CA) that signs node certificates. It is stored in the cluster as a
+/// replicated row, and all such rows are encrypted at rest.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterCa {
@@ -34,7 +35,8 @@ impl fmt::Debug for ClusterCa {
 }
 
 impl ClusterCa {
-    /// Returns the id of the entity that stores the CA.
+    /// Returns the id of the entity (a group of replicated rows) that stores the cluster's
+    /// certificate authority.
     pub fn entity_id() -> EntityId {
         EntityId::new(CLUSTER_CA, "nodes").expect("the constant is a valid entity key")
     }

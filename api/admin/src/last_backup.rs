@@ -19,7 +19,7 @@ pub(crate) const LAST_BACKUP: EntityKind = EntityKind(42);
 /// Delay before retrying a read when the cluster is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The last completed backup of a recurring series.
+/// The stored record of the most recent periodic backup that completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BackupRow {
@@ -62,7 +62,8 @@ impl LastBackupStore {
     }
 }
 
-/// Spawns a task that keeps the last-backup metric in sync with the stored value.
+/// Spawns a task that updates the metric for the time of the last backup whenever the time stored
+/// in the cluster changes.
 pub(crate) fn spawn_metric_updater(context: &FrontendContext) {
     let entities = context.cluster.entities.clone();
     context.watch_entity(entity_id(), move || {

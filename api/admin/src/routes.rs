@@ -167,7 +167,8 @@ struct DrainRequest {
     until: DrainUntil,
 }
 
-/// Request body for salvaging a quarantined replica.
+/// Request body for salvaging a quarantined replica. Salvaging recovers messages from the data of a
+/// replica that diverged from its Raft group.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SalvageRequest {
@@ -258,13 +259,20 @@ impl AdminState {
             .resolve_dead_letters(message, resolution, deadline())
             .await
             .map_err(to_problem)?;
-        tracing::info!(action = ?resolution, count, "operator resolved dead letters");
+        tracing::info!(
+            action = ?resolution,
+            count,
+            "operator resolved dead letters (failing internal messages)"
+        );
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 
     async fn accept_blob_loss(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let count = self.admin.accept_blob_loss(deadline()).await.map_err(to_problem)?;
-        tracing::info!(count, "operator accepted the loss of blobs");
+        tracing::info!(
+            count,
+            "operator accepted the loss of blobs (stored files or large messages)"
+        );
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 

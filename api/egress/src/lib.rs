@@ -53,8 +53,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// requests.
 const MAX_UNTRUSTED_REQUESTS: usize = 64;
 static UNTRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_UNTRUSTED_REQUESTS);
-/// Maximum concurrent requests per node to services that the operator depends on, such as the
-/// billing server. Untrusted requests cannot use these permits.
+/// Maximum concurrent requests from one node to services that the operator depends on, such as the
+/// billing server. Requests to URLs from untrusted users have a separate limit.
 const MAX_TRUSTED_REQUESTS: usize = 8;
 static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
 
@@ -104,7 +104,8 @@ impl fmt::Debug for EgressClient {
 }
 
 impl EgressClient {
-    /// Creates a client that enforces `policy` and trusts the public web root certificates.
+    /// Creates an HTTP client that calls only the addresses that `policy` allows. It verifies
+    /// servers with the standard public root certificates.
     pub fn new(policy: EgressPolicy) -> Self {
         let mut roots = RootCertStore::empty();
         roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
@@ -128,8 +129,8 @@ impl EgressClient {
         Self { client, policy, permits }
     }
 
-    /// Switches the client to the concurrency pool for the operator's services, so that untrusted
-    /// requests cannot delay it.
+    /// Makes this client use the concurrency limit that is reserved for the operator's own
+    /// services. Requests to URLs from untrusted users then cannot delay this client's requests.
     #[must_use]
     pub fn with_trusted_permits(self) -> Self {
         Self { permits: &TRUSTED_PERMITS, ..self }

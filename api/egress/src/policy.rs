@@ -21,7 +21,8 @@ type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
 #[derive(Clone)]
 pub struct EgressPolicy {
     allowlist: Arc<AllowlistFn>,
-    /// Whether all URLs come from the operator and not from untrusted users.
+    /// Whether this policy is used only for URLs that the operator configured, and never for URLs
+    /// from untrusted users.
     pub(crate) is_trusted: bool,
 }
 

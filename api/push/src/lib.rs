@@ -108,7 +108,8 @@ impl PushSubscription {
             return Err(InvalidSubscription::Endpoint);
         }
         let decode = |text: &str| {
-            // The published schema allows both alphabets within one value.
+            // Convert URL-safe Base64 to standard Base64 first. The published API schema allows one
+            // value to mix characters from both alphabets.
             heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
         };
         let is_point = |key: &Vec<u8>| key.len() == encryption::PUBLIC_KEY_BYTES && key[0] == 4;

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// Entity kind that stores the cluster's VAPID key. All nodes and frontends share one key, because
-/// a browser subscription is bound to a single key.
+/// The kind of entity (a group of replicated rows) that stores the cluster's VAPID key for Web
+/// Push. All nodes and frontends share one key, because a browser's push subscription works with
+/// only one key.
 pub const VAPID_KEY: EntityKind = EntityKind(10);
 /// Lifetime of a VAPID token. RFC 8292 allows at most 24 hours.
 const TOKEN_TTL_SECS: u64 = 12 * 60 * 60;

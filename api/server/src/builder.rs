@@ -42,7 +42,7 @@ pub(crate) struct DedicatedQuicListener {
     pub(crate) serve: QuicHandler,
 }
 
-/// Everything that the frontends have registered.
+/// The HTTP routes, protocol handlers and listeners that all frontends have registered.
 #[derive(Default)]
 pub(crate) struct Registrations {
     pub(crate) client_routes: Router,
@@ -54,7 +54,8 @@ pub(crate) struct Registrations {
     pub(crate) dedicated: Vec<DedicatedListener>,
     pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
     pub(crate) openapi: OpenApiSpec,
-    /// The value of [`crate::ListenerLimits::frontend_cpu_percent`].
+    /// Percentage of the worker threads that each frontend with a CPU limit may use. Copied from
+    /// [`crate::ListenerLimits::frontend_cpu_percent`].
     pub(crate) frontend_cpu_percent: u8,
     conflict: Option<DuplicateRegistration>,
 }

@@ -26,7 +26,7 @@ crate::codes! {
     NOT_ACCEPTED = 403 "not_accepted", "The recipient does not accept the message", "Contact the recipient in another way and ask them to approve your device id.";
     /// The route or resource does not exist.
     NOT_FOUND = 404 "not_found", "Not found", "Check the path against the API reference.";
-    /// The path exists but does not support the request method.
+    /// The requested URL path exists, but does not support the request's HTTP method.
     METHOD_NOT_ALLOWED = 405 "method_not_allowed", "The method is not allowed", "Use one of the methods listed in the Allow header.";
     /// The `Accept` header excludes JSON.
     NOT_ACCEPTABLE = 406 "not_acceptable", "Responses are only available as application/json", "Include application/json in the Accept header.";
@@ -41,7 +41,8 @@ crate::codes! {
     CONFLICT = 409 "conflict", "The operation conflicts with the cluster's current state", "Check the cluster status, then retry.";
     /// The device has reached its contact limit.
     CONTACTS_FULL = 409 "too_many_contacts", "The device has too many contacts", "Remove contacts that are no longer needed.";
-    /// The limit on recovery codes set by signature alone has been reached.
+    /// A device has set too many account recovery codes with only a signature, that is, without
+    /// presenting a valid existing code.
     RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set recently", "Send a valid code as `recovery_code`, or wait. A replaced recovery code expires after \
          two weeks.";
     /// A device has reached its limit of linked devices.

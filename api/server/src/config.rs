@@ -119,8 +119,8 @@ impl std::fmt::Debug for PemSource {
     }
 }
 
-/// Minimum memory budget for clients. The largest response is only allowed if the same amount of
-/// memory remains free.
+/// Smallest allowed memory budget for all clients together. A client may reserve memory only if the
+/// same amount remains free, so the budget must be at least twice the size of the largest response.
 pub const MIN_MEMORY_BYTES: usize = 16 * 1024 * 1024;
 
 /// Limits on a listener's connections and requests.
@@ -155,26 +155,29 @@ pub struct ListenerLimits {
 impl Default for ListenerLimits {
     fn default() -> Self {
         Self {
-            // 50,000 idle connections take about 0.5 GB with TLS.
+            // With TLS, 50,000 idle connections use about 0.5 GB of memory.
             max_connections: 50_000,
-            // A request with an oversized 10 kB id still gets a specific error. Browser headers
-            // take 1 to 2 KiB.
+            // Browsers send only 1 to 2 KiB of headers. The limit is higher so that a request with
+            // an oversized 10 kB id gets an error about the id, and not about the header size.
             max_head_bytes: 32 * 1024,
-            // Browsers and proxies send 10 to 30 headers.
+            // Browsers and proxies send 10 to 30 headers per request, so 64 is enough.
             max_headers: 64,
-            // 1 MiB of content takes 1.34 MiB in Base64, and 1,000 ids of 128 bytes take 131 KiB.
+            // The request body must have room for 1 MiB of message content (1.34 MiB in Base64), or
+            // for a list of 1,000 ids of 128 bytes (131 KiB).
             max_body_bytes: 1536 * 1024,
-            // A node with 1 GiB of RAM can spare this much.
+            // Even a node with only 1 GiB of RAM can give 256 MiB to its clients.
             max_memory_bytes: 256 * 1024 * 1024,
             tls_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(15),
-            // Leaves time for an interrupted link to recover. Slow links get extra time per KiB.
+            // 30 s lets a client finish its upload after a short network outage. The timeout also
+            // grows with each KiB received, so that slow clients can finish.
             body_timeout: Duration::from_secs(30),
             // At 12 kbit/s, a client's TCP stack may take 44 s before it opens its window by 64
             // KiB.
             write_timeout: Duration::from_secs(90),
             drain_timeout: Duration::from_secs(10),
-            // Two frontends under attack leave half of the CPU to messages and replication.
+            // With 25% each, even two frontends under attack leave half of the CPU for message
+            // delivery and replication.
             frontend_cpu_percent: 25,
         }
     }

@@ -9,7 +9,8 @@ use heliograph_cluster_api::{
 
 use crate::{ServerBuilder, connection::drain::DrainController};
 
-/// Delay before retrying an entity watch while the cluster is not yet available.
+/// Delay between attempts to subscribe to changes of an entity (a group of replicated rows) while
+/// the cluster is not yet available.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client-facing protocol and its application logic.
@@ -45,8 +46,8 @@ impl FrontendContext {
         tokio::spawn(async move { shutdown.run_until_cancelled(task).await });
     }
 
-    /// Calls `on_change` once at the start and after every change to `entity`, until the server
-    /// shuts down.
+    /// Calls `on_change` once at the start, and again after every change to the replicated rows of
+    /// `entity`. Stops when the server shuts down.
     pub fn watch_entity<F: Future<Output = ()> + Send>(
         &self,
         entity: EntityId,
@@ -60,7 +61,8 @@ impl FrontendContext {
                         watch.changed().await;
                         on_change().await;
                     },
-                    // The cluster has not been formed yet.
+                    // Watching the entity fails until the cluster has been formed, so retry after a
+                    // delay.
                     Err(_) => tokio::time::sleep(WATCH_RETRY_INTERVAL).await,
                 }
             }

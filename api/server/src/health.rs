@@ -74,8 +74,11 @@ impl HealthState {
         self.report_readiness(ctx.prober_id(), excludes_certificate(ctx))
     }
 
-    /// Serves `/readyz` on the client port. Untrusted callers are not tracked as probers, because
-    /// they could delay a restart and displace real proxies.
+    /// Serves the readiness probe `/readyz` on the public client port.
+    ///
+    /// A shutdown waits until regular callers of `/readyz` have seen that the node is not ready.
+    /// Only trusted proxies and monitoring networks are tracked for this. Other callers could delay
+    /// a restart, or fill the table of tracked callers.
     async fn public_readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let is_trusted = ctx.is_from_proxy() || ctx.is_from(&self.monitoring_networks);
         self.report_readiness(ctx.prober_id().filter(|_| is_trusted), excludes_certificate(ctx))

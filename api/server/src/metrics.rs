@@ -50,11 +50,13 @@ pub const METRICS: MetricSet = MetricSet {
     ],
     histograms: &[(REQUEST_DURATION, "HTTP request duration, by route")],
     labels: &[
-        // Each route registers its own series.
+        // Only the `none` route is listed here. The series for real routes are created when those
+        // routes are registered.
         (REQUESTS, "route", &["none"]),
         (REQUESTS, "status", &["500", "503"]),
         (REQUEST_DURATION, "route", &["none"]),
-        // Each limited frontend registers its own series.
+        // Only the `none` frontend is listed here. Each frontend with a CPU limit creates its own
+        // series.
         (THROTTLED, "frontend", &["none"]),
     ],
 };
@@ -147,7 +149,8 @@ impl Drop for GaugeGuard {
     }
 }
 
-// The handle is resolved once, against the recorder that is installed at first use.
+// The gauge of client memory. It is looked up only once, so it reports to the metrics recorder that
+// is installed when it is first used.
 static CLIENT_MEMORY: LazyLock<Gauge> = LazyLock::new(|| gauge!(MEMORY_BYTES));
 
 /// Adds `bytes` to the client memory gauge.

@@ -48,7 +48,8 @@ pub use self::operator::{OperatorInfo, OperatorInfoError};
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
                       connect-src *; manifest-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
-/// The image directive of the policy. The map's tile server is appended to it.
+/// The `img-src` directive of the Content-Security-Policy header. For the page with the map, the
+/// URL of the tile server is appended to it.
 const IMG_SRC_DIRECTIVE: &str = "img-src 'self' blob:";
 /// Maximum length of a QR code's text. An invitation URL takes about 100 bytes. Encoding 512 bytes
 /// would give any anonymous request milliseconds of CPU time.
@@ -68,7 +69,7 @@ const ASSETS: &[Asset] = &[
     ("icon.svg", "image/svg+xml", include_bytes!("../files/icon.svg")),
     ("icon-192.png", "image/png", include_bytes!("../files/icon-192.png")),
     ("icon-512.png", "image/png", include_bytes!("../files/icon-512.png")),
-    // This icon has square corners, because phones apply their own mask.
+    // This app icon has square corners, because phones crop it to their own icon shape.
     ("icon-full.png", "image/png", include_bytes!("../files/icon-full.png")),
 ];
 /// Additional assets of the messaging page.

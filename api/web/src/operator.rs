@@ -69,8 +69,8 @@ impl OperatorInfo {
         let has_placeholders =
             ["{z}", "{x}", "{y}"].iter().all(|placeholder| tiles.contains(placeholder));
         let host = tiles.strip_prefix("https://").and_then(|rest| rest.split_once('/'));
-        // The host is inserted into the Content-Security-Policy header, so it must contain no
-        // separators.
+        // The tile server's host is inserted into the Content-Security-Policy header. It must not
+        // contain separators such as spaces or semicolons, which would change the policy.
         let is_host = |host: &str| {
             !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c))
         };

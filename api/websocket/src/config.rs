@@ -1,4 +1,4 @@
-//! Configuration of WebSocket connections.
+//! Size limits and timeouts for WebSocket connections.
 
 use std::time::Duration;
 
@@ -25,15 +25,17 @@ pub struct WebSocketConfig {
 impl Default for WebSocketConfig {
     fn default() -> Self {
         Self {
-            // 1 MiB of content is 1.34 MiB in Base64, and some JSON encoders escape each `/` as
-            // `\/`.
+            // A message must have room for 1 MiB of content, which is 1.34 MiB in Base64. It needs
+            // some extra room because some JSON encoders escape each `/` as `\/`.
             max_message_bytes: 1536 * 1024,
-            // This allows for a short network outage. Slow connections get extra time per KiB.
+            // 30 s lets a client finish a message after a short network outage. The timeout also
+            // grows with each KiB received, so that slow clients can finish.
             message_timeout: Duration::from_secs(30),
             // Ping before the 60 s idle timeout of typical proxies and NATs.
             min_ping_interval: Duration::from_secs(25),
             max_ping_interval: Duration::from_secs(45),
-            // A client may open its TCP window in steps of 64 KiB, which take 44 s each at 12
+            // Writes to a slow but healthy client can block for a long time. Its TCP stack may
+            // accept more data only after the client has read 64 KiB, which takes 44 s at 12
             // kbit/s.
             write_timeout: Duration::from_secs(90),
             close_timeout: Duration::from_secs(2),

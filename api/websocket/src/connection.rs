@@ -25,8 +25,11 @@ use crate::{
 
 /// Number of unanswered keep-alive Pings after which the connection is dropped.
 const MAX_MISSED_PINGS: u8 = 2;
-/// Limit on unanswered Pings while the peer has a backlog to read first. A 64 KiB socket buffer
-/// takes 44 s to drain at 12 kbit/s, and 4 intervals last at least 100 s.
+/// Number of unanswered Pings after which the connection is dropped, if the peer must read a lot of
+/// earlier data before it sees those Pings.
+///
+/// Reading a 64 KiB socket buffer takes 44 s at 12 kbit/s, and 4 Ping intervals last at least 100
+/// s.
 const MAX_MISSED_PINGS_WITH_BACKLOG: u8 = 4;
 
 enum State {
@@ -47,9 +50,10 @@ enum State {
 enum DrainState {
     /// The node is not draining.
     NotDraining,
-    /// The connection will be drained at this time.
+    /// The node is draining, and this connection will be asked to close at the given time.
     Scheduled(Instant),
-    /// The protocol has been notified of the drain.
+    /// The node is draining, and the connection's application protocol has been asked to close the
+    /// connection.
     Notified,
 }
 
@@ -64,14 +68,16 @@ pub struct WebSocketConnection<S, H> {
     out: SendBuffer,
     /// Time at which the current incomplete message started to arrive.
     partial_message_since: Option<Instant>,
-    /// Accounts for the memory used by incomplete input and unsent output.
+    /// The server that hosts this connection. It tracks the memory used by incomplete input and
+    /// unsent output, and signals when the node is draining.
     host: H,
     rng: FastRng,
     /// Time since which writes have been blocked with no sign that the peer is reading.
     stalled_since: Option<Instant>,
     /// Whether a write has failed. Data that the peer already sent is still read.
     write_failed: bool,
-    /// Time until which the protocol is throttling reads or writes.
+    /// The time at which the application protocol's bandwidth limit allows reading or writing
+    /// again.
     throttled_until: Option<Instant>,
     next_ping_at: Instant,
     peer_active: bool,
@@ -115,8 +121,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     }
 
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        // Check for a drain only once per poll, because the check takes two locks shared by all
-        // connections. A drain that starts later wakes this task.
+        // Check whether the node is draining only once, outside the loop, because the check takes
+        // two locks that all connections share. If a drain starts later, it wakes this task.
         if let DrainState::NotDraining = self.drain_state
             && let Poll::Ready(drain_at) = self.host.poll_drain(&mut self.rng, cx)
         {
@@ -132,8 +138,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             match self.poll_write(cx)? {
                 Poll::Ready(WriteOutcome::Progress) => made_progress = true,
                 Poll::Ready(WriteOutcome::Idle) if self.should_shut_down_write() => {
-                    // The peer should close its side soon after this shutdown. The close timeout
-                    // applies if it does not.
+                    // Shut down the write side of the socket. The peer should then close its side
+                    // soon. If it does not, the close timeout ends the connection.
                     let shutdown = Pin::new(&mut self.stream).poll_shutdown(cx);
                     if shutdown.is_ready() && matches!(self.state, State::Closed { .. }) {
                         return shutdown;
@@ -158,8 +164,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    /// Reports the buffered bytes to the host. Returns `true` if the connection is being closed for
-    /// lack of memory.
+    /// Updates the connection's memory reservation to the number of buffered bytes. If there is not
+    /// enough memory, starts closing the connection and returns `true`.
     fn update_memory_usage(&mut self) -> bool {
         let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending().len();
         let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
@@ -213,8 +219,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
         match self.poll_flush(cx) {
             Err(_) if matches!(self.state, State::Open(_)) => {
-                // Keep reading after a write error. Mobile clients often send acknowledgments and
-                // disconnect while more data is being sent to them.
+                // Keep reading after a write error, so that the client's last messages are not
+                // lost. Mobile clients often send acknowledgments and then disconnect while the
+                // server is still sending.
                 self.write_failed = true;
                 self.stalled_since = Some(Instant::now());
                 Ok(Poll::Ready(WriteOutcome::Progress))
@@ -227,8 +234,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
         loop {
             let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
-                // Treat the peer as active, because it cannot answer a Ping that is stuck behind
-                // throttled output.
+                // The bandwidth limit is delaying the output, including any Ping. The peer cannot
+                // answer a Ping that has not been sent, so treat the peer as active.
                 self.peer_active = true;
                 return Ok(Poll::Pending);
             };
@@ -240,8 +247,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                     if let State::Open(protocol) = &mut self.state {
                         protocol.on_bytes_written(bytes);
                     }
-                    // A full socket accepts more data only when the peer reads, which proves that
-                    // the peer is alive. The next Ping may be queued behind minutes of data.
+                    // If a blocked write now succeeds, the peer has read data and is therefore
+                    // alive. This evidence is needed because a Ping may wait behind data that takes
+                    // minutes to send.
                     self.peer_active |= self.stalled_since.take().is_some();
                     if self.out.advance(bytes) {
                         break;
@@ -255,8 +263,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 }
             }
         }
-        // TLS buffers records until they are flushed. If the flush blocks, the next write detects
-        // it.
+        // Flush the stream, because TLS buffers the written data. A flush that blocks can be
+        // ignored here, because the next write then blocks too.
         if let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(cx) {
             return Err(error);
         }
@@ -273,8 +281,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             State::Closed { .. } => false,
         };
         if !can_read {
-            // The peer cannot finish a message while reads are paused, so restart the message
-            // timeout on the next read.
+            // The peer cannot finish sending a message while the server is not reading. Stop the
+            // timeout for the incomplete message. The next read starts it again.
             self.partial_message_since = None;
             return Ok(Poll::Pending);
         }
@@ -307,8 +315,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         })
     }
 
-    /// Returns the number of bytes that the protocol allows, or `None` if throttled. In that case,
-    /// schedules a wakeup.
+    /// Returns the number of bytes that the application protocol's bandwidth limit allows now. If
+    /// it allows none, schedules a wakeup for when it does and returns `None`.
     fn check_throttle(
         &mut self,
         allowance: impl Fn(&dyn Protocol) -> Result<usize, Instant>,
@@ -372,8 +380,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             }
             _ => Flow::Continue,
         });
-        // The message timeout starts when the current incomplete message begins, regardless of
-        // earlier messages.
+        // Start the timeout for an incomplete message when the first bytes of that message arrive.
+        // Time spent on earlier messages does not count.
         match decoder.is_idle() {
             true => *partial_message_since = None,
             false => drop(partial_message_since.get_or_insert_with(Instant::now)),
@@ -405,7 +413,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         self.end_protocol(State::Closed { deadline: self.close_deadline() });
     }
 
-    /// Moves to `state`, and notifies and drops the protocol if the connection was open.
+    /// Sets the connection's state to `state`. If the connection was open, also calls `on_closed`
+    /// on the application protocol, which drops it.
     fn end_protocol(&mut self, state: State) {
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
             protocol.on_closed();
@@ -419,7 +428,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         self.partial_message_since.map(|since| since + self.config.message_timeout + size_allowance)
     }
 
-    /// Returns the earliest of the connection's deadlines.
+    /// Returns the next time at which the connection's timer must fire, for example to send a Ping
+    /// or to enforce a timeout.
     fn deadline(&self) -> Instant {
         let write_deadline = self.stalled_since.map(|since| since + self.config.write_timeout);
         match &self.state {
@@ -444,8 +454,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<TimerOutcome> {
         let deadline = self.deadline();
-        // Reset the timer only if the deadline moved earlier. Deadlines usually move later, and an
-        // early wakeup is harmless.
+        // To avoid frequent timer resets, reset the timer only if the deadline is now earlier.
+        // Deadlines usually move later, and a timer that fires too early is harmless.
         if deadline < self.timer.deadline() {
             self.timer.as_mut().reset(deadline);
         }
@@ -459,7 +469,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             return Poll::Ready(TimerOutcome::Disconnect);
         }
         let outcome = self.on_timeout(now);
-        // Each expired timeout has now been rescheduled or has closed the connection.
+        // `on_timeout` has handled every expired deadline by rescheduling it or closing the
+        // connection. Set the timer to the next deadline.
         let next = self.deadline().max(now + MIN_TIMER_DELAY);
         self.timer.as_mut().reset(next);
         Poll::Ready(outcome)
@@ -510,7 +521,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost + Unpin> Future
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
-        // Ignore I/O errors. They mean that the peer disconnected without a Close frame.
+        // An I/O error means that the peer disconnected without a Close frame. Ignore the error,
+        // because the connection ends either way.
         let _ = ready!(this.poll_connection(cx));
         if matches!(this.state, State::Open(_)) {
             counter!(CLOSES, "code" => "none").increment(1);
@@ -552,7 +564,8 @@ mod tests {
 
     /// Size of the simulated socket buffer, and the largest step by which the TCP window opens.
     const SOCKET_BUFFER_BYTES: usize = 64 * 1024;
-    /// Frame sizes of the largest message stored inline and of the largest message overall.
+    /// Two frame sizes for the tests: the largest message that is stored directly in the Raft log,
+    /// and the largest message of all.
     const FRAME_SIZES: [usize; 2] = [82 * 1024, 1400 * 1024];
     /// Throughput of a 12 kbit/s connection.
     const BYTES_PER_SECOND: usize = 1500;
@@ -654,7 +667,10 @@ mod tests {
                     DecodeEvent::Ping(nonce) => {
                         write_masked_frame(&mut pongs, Opcode::Pong, nonce, [1, 2, 3, 4]);
                     }
-                    other => panic!("unexpected {other:?} after {received} frames"),
+                    other => panic!(
+                        "received unexpected WebSocket event {other:?} after {received} text \
+                         frames"
+                    ),
                 }
                 Flow::Continue
             });
@@ -667,7 +683,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_reader_is_not_disconnected() {
         for (bytes, frames) in FRAME_SIZES.into_iter().zip([40, 3]) {
-            // Test both steady reads and bursts the size of a TCP window.
+            // Test a client that reads a little every second, and a client that reads a whole TCP
+            // window at once after a long pause.
             for chunk_bytes in [BYTES_PER_SECOND, SOCKET_BUFFER_BYTES] {
                 let (connection, client) = connection(frames, bytes);
                 let reading = read_slowly(client, frames, chunk_bytes);
@@ -684,7 +701,8 @@ mod tests {
     async fn stalled_reader_is_disconnected_after_write_timeout() {
         let (connection, mut client) = connection(40, FRAME_SIZES[0]);
         let start = Instant::now();
-        // The client keeps sending messages, and Pongs for Pings that it has not read.
+        // The client never reads. It tries to appear alive by sending messages and Pongs with
+        // guessed nonces, which must not prevent the write timeout.
         let sending = async {
             for nonce in 0_u64.. {
                 let mut frames = Vec::new();
@@ -712,7 +730,8 @@ mod tests {
             write_masked_frame(&mut frames, Opcode::Text, &[b'x'; 5000], [1, 2, 3, 4]);
         }
         let (connection, mut client) = connection(0, 0);
-        // No chunk ends on a message boundary, so the decoder is never idle.
+        // Send the messages in chunks that always end in the middle of a message. The server
+        // therefore always has an incomplete message, but must time each message separately.
         let sending = async {
             for chunk in frames.chunks(BYTES_PER_SECOND) {
                 client.write_all(chunk).await.unwrap();

@@ -60,10 +60,11 @@ pub trait Protocol: Send {
     /// before that Ping, including unanswered earlier Pings. Nonces increase and wrap around.
     fn on_pong(&mut self, _nonce: u64) {}
 
-    /// Queues the protocol's outgoing messages and registers `cx` to be woken for more.
+    /// Queues the application protocol's outgoing messages in `out`. Registers `cx` to be woken
+    /// when there are more messages to send.
     ///
-    /// While `out` is not empty, queue only urgent messages, so that the buffer is eventually
-    /// flushed.
+    /// While `out` is not empty, the implementation should queue only urgent messages, so that the
+    /// buffer eventually becomes empty.
     fn poll(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>);
 
     /// Called when the whole send buffer has been written to the socket.
@@ -88,13 +89,14 @@ pub trait Protocol: Send {
     fn on_closed(self: Box<Self>) {}
 }
 
-/// The node's interface to a connection, for memory accounting and draining.
+/// The services that the server provides to a WebSocket connection: reserving memory, and signaling
+/// when the node is draining.
 pub trait ConnectionHost: Send {
-    /// Sets the connection's memory reservation to `bytes`. Returns `false` if there is not enough
-    /// memory. Reducing the reservation always succeeds.
+    /// Resizes the memory reserved for this connection to `bytes`. Returns `false` if not enough
+    /// memory is available. Reducing the size always succeeds.
     fn try_reserve(&mut self, bytes: usize) -> bool;
 
-    /// Polls for the start of a drain. Completes once, with the time at which this connection
-    /// should close.
+    /// Polls whether the node has started to drain its client connections. Returns `Ready` once,
+    /// with the time at which this connection should close.
     fn poll_drain(&mut self, rng: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant>;
 }

@@ -8,30 +8,33 @@ use crate::{
     metrics::QUEUED_BYTES,
 };
 
-/// Buffer size at which the connection stops encoding frames and reading from the client. One write
-/// then holds one large message (82 KiB) or hundreds of small ones.
+/// Size of the send buffer at which the connection stops queuing frames and stops reading from the
+/// client. At this size, one socket write carries one large message (82 KiB) or hundreds of small
+/// messages.
 const HIGH_WATER_BYTES: usize = 64 * 1024;
 
-/// Number of message bytes between Pings. On a slow connection, the Pongs show that the peer is
-/// reading and acknowledge its messages. 16 KiB takes 11 s at 12 kbit/s.
+/// A Ping is inserted each time this many message bytes have been queued. Each Pong then shows that
+/// the peer is still reading and has received the messages before that Ping. On a slow 12 kbit/s
+/// connection, 16 KiB takes 11 s.
 const PING_INTERVAL_BYTES: usize = 16 * 1024;
 
 /// Encoded frames that wait to be written to the socket, and any pending close request.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
-    /// Nonce of the latest Ping. Nonces are sequential, so a Pong with a newer nonce shows that the
-    /// peer has read further.
+    /// The number (nonce) in the payload of the latest Ping. Each Ping uses the next number, so the
+    /// number in a Pong shows how much of the stream the peer has read.
     last_ping_nonce: u64,
     last_pong_nonce: u64,
     /// Message bytes queued since the last Ping.
     bytes_since_ping: usize,
-    /// Message bytes queued since the peer last answered the latest Ping.
+    /// Message bytes that the peer may not have read yet. This is reset to zero when the peer
+    /// answers the most recent Ping.
     unacked_bytes: usize,
     bytes: Vec<u8>,
     /// Number of bytes in `bytes` that have been written to the socket.
     written: usize,
     close: Option<CloseCode>,
-    /// This buffer's current contribution to the queued bytes gauge.
+    /// Number of bytes that this buffer has currently added to the `QUEUED_BYTES` metric.
     reported_bytes: usize,
 }
 
@@ -84,7 +87,8 @@ impl SendBuffer {
         nonce
     }
 
-    /// Records a Pong. Returns `true` if it shows that the peer has read further.
+    /// Records a Pong from the peer. Returns `true` if it answers a newer Ping than any earlier
+    /// Pong did, which shows that the peer has read more data.
     pub(super) fn on_pong(&mut self, nonce: u64) -> bool {
         let distance = nonce.wrapping_sub(self.last_pong_nonce);
         let is_progress =
@@ -98,8 +102,8 @@ impl SendBuffer {
         is_progress
     }
 
-    /// Returns `true` if a slow peer may have a lot of data to read before it reaches the latest
-    /// Ping.
+    /// Returns `true` if the peer may still have to read at least 16 KiB of messages before it can
+    /// answer the latest Ping.
     pub(super) fn has_unacked_backlog(&self) -> bool {
         self.unacked_bytes >= PING_INTERVAL_BYTES
     }
@@ -120,7 +124,7 @@ impl SendBuffer {
         self.close
     }
 
-    /// Returns `true` if all queued frames have been written to the socket.
+    /// Returns `true` if this buffer holds no bytes that still have to be written to the socket.
     pub fn is_empty(&self) -> bool {
         self.pending().is_empty()
     }
@@ -161,12 +165,13 @@ impl SendBuffer {
         true
     }
 
-    /// Discards all pending output.
+    /// Discards all buffered bytes that have not been written to the socket yet.
     pub(super) fn discard(&mut self) {
         self.advance(self.pending().len());
     }
 
-    /// Reports the pending bytes to the queued bytes gauge after a write has blocked.
+    /// Called when a write to the socket blocks. Adds the unwritten bytes of this buffer to the
+    /// `QUEUED_BYTES` metric.
     pub(super) fn on_write_blocked(&mut self) {
         self.report_queued_bytes(self.pending().len());
     }

@@ -24,7 +24,8 @@ pub type MessageLenFn = fn(&[u8]) -> Option<usize>;
 
 /// A [`Protocol`] that connects binary WebSocket messages to a byte-stream handler.
 pub struct Tunnel {
-    /// The handler at the other end of the pipe, or `None` after it has finished.
+    /// The future that serves the tunneled byte stream from the other end of `pipe`. `None` after
+    /// that future has finished.
     task: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     pipe: DuplexStream,
     /// Received bytes that have not been written to the pipe yet.
@@ -74,7 +75,8 @@ impl Tunnel {
         }
         match Pin::new(&mut self.pipe).poll_write(cx, &self.input) {
             Poll::Ready(Ok(bytes)) => self.input.advance(bytes),
-            // The handler has finished, so discard the input.
+            // A write error means that the stream handler has closed its end of the pipe, so
+            // discard the remaining input.
             Poll::Ready(Err(_)) => self.input.clear(),
             Poll::Pending => return false,
         }
@@ -119,8 +121,8 @@ impl Protocol for Tunnel {
         } else {
             out.close(CloseCode::TryAgainLater);
         }
-        // Batch messages that arrive together, so that the handler reads them at once as it would
-        // over TCP.
+        // Keep decoding until the buffered input would fill the pipe. The stream handler can then
+        // read messages that arrived together in one read, as it would over TCP.
         if self.input.len() < PIPE_BYTES { Flow::Continue } else { Flow::Pause }
     }
 
@@ -154,7 +156,8 @@ impl Protocol for Tunnel {
                 writer.shutdown().await
             };
             let mut sink = tokio::io::sink();
-            // Ignore errors, because the handler may exit without reading all input.
+            // Pass the remaining input to the stream handler and discard its output. Ignore I/O
+            // errors, because the handler may exit without reading all input.
             let _ = tokio::join!(task, write_input, tokio::io::copy(&mut output, &mut sink));
         });
     }

@@ -10,15 +10,17 @@ use crate::{
     protocol::Capabilities,
 };
 
-/// QUIC idle timeout. 5 s exceeds any pause of a healthy node. Crashes are detected sooner by the
-/// tripwire, and hangs by heartbeats.
+/// QUIC idle timeout. 5 s is longer than any pause of a healthy node. Failures are usually detected
+/// sooner: a crash closes the idle TCP connection to the peer, and a hang stops the peer's
+/// heartbeats.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum frames queued on one lane. 16,384 exceeds the calls that all shards of a node have in
-/// flight.
+/// Maximum frames in the send queue of one lane (a QUIC stream to a peer). 16,384 is more than the
+/// number of calls that all Raft groups of a node have in flight together.
 pub(crate) const MAX_LANE_FRAMES: usize = 16_384;
 
-/// Maximum bytes queued on one lane. 16 MiB holds four frames of the maximum size.
+/// Maximum bytes in the send queue of one lane (a QUIC stream to a peer). 16 MiB holds four frames
+/// of the maximum size.
 const MAX_LANE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum concurrent calls served for one peer.
@@ -37,9 +39,11 @@ pub struct QuicLimits {
     /// Time without packets after which a connection closes. The keep-alive interval is 20% of this
     /// value.
     pub idle_timeout: Duration,
-    /// Maximum frames queued on one lane. Further calls fail with [`crate::CallError::Overloaded`].
+    /// Maximum frames in the send queue of one lane (a QUIC stream to a peer). Further calls fail
+    /// with [`crate::CallError::Overloaded`].
     pub max_lane_frames: usize,
-    /// Maximum bytes queued on one lane. Further calls fail with [`crate::CallError::Overloaded`].
+    /// Maximum bytes in the send queue of one lane (a QUIC stream to a peer). Further calls fail
+    /// with [`crate::CallError::Overloaded`].
     pub max_lane_bytes: usize,
     /// Maximum concurrent calls served for one peer. Further calls are rejected as overloaded.
     pub max_calls_per_peer: usize,
@@ -66,8 +70,8 @@ pub struct QuicConfig {
     pub node: NodeId,
     /// The cluster id, which appears in every node certificate and handshake.
     pub cluster_id: [u8; 16],
-    /// Counter that increases when the node's disk is replaced. Peers reject an incarnation lower
-    /// than one they have seen.
+    /// A counter that increases each time this node's disk is replaced. A peer rejects the
+    /// connection if it has already seen a higher value from this node.
     pub incarnation: u32,
     /// UDP and TCP listen address. Port 0 selects a port that is free for both.
     pub listen: SocketAddr,

@@ -1,4 +1,5 @@
-//! Establishes outgoing and incoming connections: authenticates the peer and opens the lanes.
+//! Establishes outgoing and incoming connections between nodes. The handshake authenticates the
+//! peer and opens the connection's lanes (long-lived QUIC streams).
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -20,11 +21,15 @@ use crate::{
     tripwire::{self, Token},
 };
 
-/// Version byte at the start of each lane. The lane's index follows it.
+/// Version byte that is sent first on each lane (a long-lived QUIC stream). The next byte is the
+/// index of the lane within its connection.
 const LANE_VERSION: u8 = 1;
 
-/// Time that a new connection waits for its tripwire before continuing without it. The tripwire is
-/// retried later. If TCP is blocked, each new connection is delayed by this much.
+/// Maximum time that a QUIC handshake waits for the tripwire (the TCP connection for crash
+/// detection) to open.
+///
+/// After this time, the handshake continues and the tripwire is retried later. If a firewall blocks
+/// TCP, each new QUIC connection is delayed by this time.
 const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reason that a connection could not be established.
@@ -46,9 +51,11 @@ pub(super) enum HandshakeError {
     Protocol(#[from] ProtocolMismatch),
     #[error("a handshake stream ended early")]
     Stream,
-    #[error("cannot generate a random tripwire token")]
+    #[error(
+        "cannot generate a random token to authenticate the TCP connection for crash detection"
+    )]
     Randomness,
-    #[error("the peer requested a dial-back")]
+    #[error("the peer connected only to ask this node to connect back to it")]
     DialBackRequested,
 }
 
@@ -86,8 +93,10 @@ pub(super) async fn dial(
     close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
-/// Prompts a peer with a lower id to dial this node immediately. The peer acknowledges by closing
-/// the connection with `WrongDirection`.
+/// Asks a peer with a lower node id to connect to this node immediately.
+///
+/// Only the node with the lower id may open a lasting connection. The peer acknowledges the request
+/// by closing this node's connection with the code `WrongDirection`.
 pub(super) async fn request_dial_back(
     shared: &Shared,
     peer: &Peer,
@@ -176,8 +185,8 @@ async fn client_handshake(
     }
     let info = PeerInfo::negotiate(&shared.capabilities, server_hello.capabilities)?;
     peer.admit(server_hello.incarnation, &info.capabilities)?;
-    // Connect the tripwire before opening the lanes, so that it exists when either side reports the
-    // connection.
+    // Open the tripwire (the TCP connection for crash detection) before the QUIC streams. It then
+    // already exists when either node reports that the peer is connected.
     let tripwire = match server_hello.tripwire {
         Some((port, token)) => {
             let address = (connection.remote_address().ip(), port).into();
@@ -295,7 +304,8 @@ async fn read_exact(
     bytes: &mut [u8],
 ) -> Result<(), HandshakeError> {
     stream.read_exact(bytes).await.map_err(|_| match connection.close_reason() {
-        // If the peer closed the connection, report its reason instead of the stream error.
+        // If the read failed because the connection was closed, report the reason for the close
+        // instead of a general stream error.
         Some(reason) => HandshakeError::Connection(reason),
         None => HandshakeError::Stream,
     })

@@ -25,7 +25,8 @@ use crate::{
 pub(crate) enum HelloVersion {
     /// The original format, with a fixed length and no capabilities.
     V1,
-    /// Adds capabilities. Unknown trailing bytes are ignored, so the format can be extended.
+    /// The format that adds the sender's capabilities to the handshake frame. Decoders ignore
+    /// unknown trailing bytes, so later releases can append fields.
     V2,
 }
 
@@ -42,7 +43,8 @@ impl HelloVersion {
 /// Size of the length field, in bytes.
 pub(super) const PREFIX_BYTES: usize = 2;
 
-/// Size of a version 1 body. Later versions start with the same fields.
+/// Size in bytes of a version 1 handshake frame, without its length field. Later versions start
+/// with the same fields.
 const V1_BODY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
 
 /// Size of the capability fields that precede the build name.
@@ -54,9 +56,11 @@ const MAX_BODY_BYTES: usize = 256;
 /// The type of connection between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkKind {
-    /// The connection for the urgent and shared lanes.
+    /// The main connection to a peer. It carries all traffic except large transfers, on the
+    /// `Lane::Urgent` and `Lane::Shared` streams.
     Control,
-    /// The connection for the bulk lanes.
+    /// The separate connection to a peer for large transfers such as snapshots. It carries
+    /// `Lane::Bulk`.
     Bulk,
 }
 
@@ -77,7 +81,8 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     pub(super) incarnation: u32,
     pub(super) kind: LinkKind,
-    /// Tripwire port and token, sent by the acceptor of a control connection.
+    /// The port and authentication token for opening the tripwire (the TCP connection for crash
+    /// detection). Only the node that accepts a main (control) connection sends them.
     pub(super) tripwire: Option<(u16, Token)>,
     /// The sender's capabilities. For a version 1 frame, these are the implied defaults.
     pub(super) capabilities: Capabilities,
@@ -198,7 +203,8 @@ pub(crate) fn fuzz(body: &[u8]) {
         let bytes = hello.encode(version);
         let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
         assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
-        // The input may be longer, because trailing bytes are ignored.
+        // The re-encoded frame may be shorter than the input, because the decoder ignores unknown
+        // trailing bytes.
         assert!(reencoded.len() <= body.len());
         assert_eq!(Hello::decode(version, reencoded), Ok(hello));
     }

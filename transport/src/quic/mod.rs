@@ -1,9 +1,15 @@
-//! The [`Network`] implementation over QUIC with mutual TLS, plus a TCP tripwire.
+//! The [`Network`] implementation over QUIC with mutual TLS. An extra idle TCP connection to each
+//! peer (the tripwire) detects crashes quickly.
 //!
-//! [`QuicNetwork`] owns the endpoint and the peer table. Each peer (`peer`) has an actor
-//! (`peer_actor`) that owns two connections (`link`). `handshake` establishes connections, and
-//! `hello` defines their first frame. The protocol is specified in
-//! `docs/reference/node-protocol.md`.
+//! [`QuicNetwork`] owns the QUIC endpoint and the table of peers. The main submodules are:
+//!
+//! - `peer`: the state of one peer.
+//! - `peer_actor`: the task that manages the two QUIC connections to one peer.
+//! - `link`: one established connection.
+//! - `handshake`: establishes connections.
+//! - `hello`: the first frame on a connection.
+//!
+//! The protocol is specified in `docs/reference/node-protocol.md`.
 
 mod config;
 mod handshake;
@@ -49,12 +55,15 @@ use crate::{
     tripwire::{self, Token},
 };
 
-/// Timeout from the first packet until all lanes are open. 3 s covers four round trips and two
-/// signatures on a busy machine.
+/// Timeout for establishing a connection to a peer, from the first packet until all of its QUIC
+/// streams are open. 3 s is enough for four round trips and two TLS signatures on a busy machine.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the maximum number of sockets needed for `peers` peers. This covers two listening
-/// sockets, a tripwire and its replacement per peer, and unauthenticated tripwire connections.
+/// Returns the maximum number of sockets needed for `peers` peers.
+///
+/// The network has two listening sockets. Each peer needs one TCP connection for crash detection,
+/// and a second one while the first is replaced. The rest are incoming TCP connections that are not
+/// authenticated yet.
 pub const fn max_file_descriptors(peers: usize) -> usize {
     2 + 2 * peers + tripwire::MAX_PENDING_HANDSHAKES
 }
@@ -94,8 +103,8 @@ pub(crate) struct Shared {
 }
 
 impl QuicNetwork {
-    /// Binds the UDP socket and the tripwire's TCP listener on the same port. Must be called within
-    /// a Tokio runtime, after the metrics recorder is installed.
+    /// Binds the UDP socket for QUIC and, on the same port number, the TCP listener for crash
+    /// detection. Must be called within a Tokio runtime, after the metrics recorder is installed.
     pub fn bind(config: QuicConfig) -> Result<Arc<Self>, BindError> {
         config.identity.verify_node(config.node, config.cluster_id)?;
         let QuicConfig { identity, limits, capabilities, .. } = &config;
@@ -286,7 +295,8 @@ impl Shared {
         link.call(index, request, now, deadline)
     }
 
-    /// Spawns a peer's tasks. They stay idle until `serve` is called.
+    /// Spawns the tasks that connect to a peer and manage its connections. The tasks do nothing
+    /// until `Network::serve` is called.
     fn spawn_peer(self: &Arc<Self>, node: NodeId, address: String) -> Arc<Peer> {
         let removed = self.shutdown.child_token();
         let (peer, commands) = Peer::new(node, address, self.limits.max_calls_per_peer, removed);
@@ -307,10 +317,12 @@ impl Shared {
         peer
     }
 
-    /// Waits until the handler is set. Returns `None` if `cancel` is canceled first.
+    /// Waits until `Network::serve` has supplied the handler for peer traffic, and returns that
+    /// handler. Returns `None` if the `cancel` token is canceled first.
     async fn wait_for_handler(&self, cancel: &CancellationToken) -> Option<Arc<dyn Handler>> {
         let mut handler = self.handler.subscribe();
-        // Check cancellation first, so that nothing starts after a shutdown.
+        // Check the `cancel` token before the handler, so that no peer task starts working after a
+        // shutdown.
         tokio::select! {
             biased;
             () = cancel.cancelled() => None,
@@ -326,7 +338,8 @@ impl Shared {
         }
         drop(peers);
         self.tasks.close();
-        // Drop the handler to break the reference cycle, because it may own this network.
+        // The handler may own this network, which would form a reference cycle. Drop the handler,
+        // so that both can be freed.
         self.handler.send_replace(None);
         self.endpoint.close(VarInt::from_u32(0), CloseCode::Shutdown.reason().as_bytes());
     }
@@ -352,7 +365,8 @@ async fn accept_loop(shared: Arc<Shared>) {
         if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2
             && !incoming.remote_address_validated()
         {
-            // `retry` fails only for an address that is already validated.
+            // Send a QUIC Retry packet to validate the peer's address. The result is ignored,
+            // because `retry` fails only if the address is already validated.
             let _ = incoming.retry();
             continue;
         }
@@ -367,8 +381,8 @@ async fn accept_loop(shared: Arc<Shared>) {
 async fn accept_connection(shared: &Shared, incoming: Incoming) {
     match handshake::accept(shared, incoming).await {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
-        // The peer has a certificate from the cluster CA but was rejected, which an operator should
-        // investigate.
+        // Log a warning, because an operator should investigate when a peer is rejected even though
+        // the cluster CA signed its certificate.
         Err(HandshakeError::Rejected(code)) => {
             tracing::warn!(reason = code.reason(), "rejected peer connection");
         }

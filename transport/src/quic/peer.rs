@@ -1,6 +1,8 @@
-//! The state of one peer, and the commands that its actor accepts.
+//! The state of one peer, and the commands for the task (actor) that manages the connections to
+//! that peer.
 //!
-//! Senders read [`Peer`] directly. Only the actor (`peer_actor`) adds and removes connections.
+//! Code that sends to the peer reads [`Peer`] directly. Only the actor in `peer_actor` adds and
+//! removes connections.
 
 use std::sync::{
     Arc,
@@ -30,7 +32,8 @@ pub(super) struct Peer {
     /// Canceled when the peer is removed or the network shuts down.
     pub(super) removed: CancellationToken,
     pub(super) address: Mutex<String>,
-    /// Restarts dialing immediately when the peer changes its address or requests a dial-back.
+    /// Notified to start a new connection attempt immediately. This happens when the peer's address
+    /// changes, or when the peer asks this node to connect to it.
     pub(super) redial: Notify,
     incarnation: AtomicU32,
     pub(super) control: RwLock<Option<Arc<Link>>>,
@@ -39,11 +42,12 @@ pub(super) struct Peer {
     commands: mpsc::Sender<PeerCommand>,
 }
 
-/// A message to a peer's actor.
+/// A command for the task (actor) that manages the connections to one peer.
 pub(super) enum PeerCommand {
     LinkUp(Established),
     LinkDown(Arc<Link>),
-    /// The tripwire of the control connection with this id broke.
+    /// The peer's process has exited, as shown by its tripwire (the TCP connection for crash
+    /// detection). The value is the id of the QUIC connection that the tripwire belongs to.
     TripwireBroken(u64),
 }
 
@@ -78,16 +82,20 @@ impl Peer {
         }
     }
 
-    /// Restarts dialing, because the peer has requested a dial-back.
+    /// Starts a new connection attempt immediately, because the peer has asked this node to connect
+    /// to it.
     pub(super) fn on_dial_back_request(&self) {
         self.redial.notify_waiters();
     }
 
-    /// Checks whether a process may connect as this peer.
+    /// Checks whether a process may connect with this peer's node id.
     ///
-    /// Rejects an incarnation older than one seen before. Also rejects a second process while the
-    /// first is connected. A restarted process must wait until the old connection's tripwire breaks
-    /// or it times out.
+    /// `incarnation` is a counter that increases when the peer's disk is replaced. A value lower
+    /// than one seen before is rejected.
+    ///
+    /// A second process is also rejected while the first is connected. A restarted process must
+    /// therefore wait until this node detects the exit of the old process, or until the old
+    /// connection times out.
     pub(super) fn admit(
         &self,
         incarnation: u32,
@@ -102,18 +110,21 @@ impl Peer {
         }
     }
 
-    /// Returns the peer's protocol version and capabilities, if it is connected.
+    /// Returns the peer's protocol version and capabilities, or `None` if the peer is not
+    /// connected.
     pub(super) fn info(&self) -> Option<PeerInfo> {
         self.control.read().as_ref().map(|link| link.info.clone())
     }
 
     /// Sends a command to the peer's actor.
     pub(super) async fn send(&self, command: PeerCommand) {
-        // If the peer was removed, the actor has stopped and the command's connection is dropped.
+        // Sending fails only if the peer was removed and its actor has stopped. The command is then
+        // dropped, together with any connection that it contains.
         let _ = self.commands.send(command).await;
     }
 
-    /// Returns the connection that carries `lane`, and the lane's index on it.
+    /// Returns the connection to this peer that carries `lane`, and the index of the lane's QUIC
+    /// stream in that connection. Returns `None` if that connection is not established.
     pub(super) fn link(&self, lane: Lane) -> Option<(Arc<Link>, usize)> {
         let (kind, index) = locate_lane(lane);
         Some((self.slot(kind).read().clone()?, index))

@@ -1,8 +1,11 @@
-//! The actor that manages a peer's connections, and the tasks that dial the peer.
+//! The task (actor) that manages the connections to one peer, and the tasks that open those
+//! connections.
 //!
-//! Only the actor ([`run`]) adds and removes connections and emits peer events, so the events are
-//! ordered. The node with the lower id runs two dial tasks. The other node runs one task that
-//! requests a dial-back.
+//! Only the actor ([`run`]) adds and removes connections and emits peer events, so the events have
+//! a defined order.
+//!
+//! Of two nodes, the one with the lower id opens both connections, with one task for each. The node
+//! with the higher id runs one task that asks the other node to connect.
 
 use std::{
     net::SocketAddr,
@@ -32,15 +35,16 @@ use crate::{
     tripwire::{self, TripwireEnd},
 };
 
-/// Time to keep watching a tripwire after the peer closed the QUIC connection. A process that shuts
-/// down may take 1 s to exit.
+/// Time to keep watching the tripwire (the TCP connection for crash detection) after the peer
+/// closed the QUIC connection. A peer that is shutting down may take 1 s to exit.
 const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time that a peer has to dial after it acknowledged a dial-back request. This equals the
-/// handshake timeout.
+/// Time to wait for the peer to connect after it acknowledged this node's request to do so. After
+/// this time, the request is repeated. The value equals the handshake timeout.
 const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
 
-/// Runs the peer's actor until the peer is removed.
+/// Runs the task that manages the connections to `peer`. It processes `commands` until the peer is
+/// removed.
 pub(super) async fn run(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -50,7 +54,8 @@ pub(super) async fn run(
     let mut actor =
         PeerActor { shared: Arc::clone(&shared), peer: Arc::clone(&peer), handler, control_id: 0 };
     loop {
-        // Check for removal first, because later commands are irrelevant.
+        // Check first whether the peer was removed, because any remaining commands can then be
+        // ignored.
         let command = tokio::select! {
             biased;
             () = peer.removed.cancelled() => break,
@@ -77,7 +82,7 @@ struct PeerActor {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     handler: Arc<dyn Handler>,
-    /// Id of the most recent control connection.
+    /// Id of the most recent main (control) connection to the peer.
     control_id: u64,
 }
 
@@ -144,8 +149,8 @@ impl PeerActor {
     }
 
     fn on_tripwire_broken(&mut self, id: u64) {
-        // Ignore the tripwire of an old connection, because the current one belongs to a newer
-        // process.
+        // Ignore a process exit that was reported for an old connection. The current connection
+        // belongs to a newer process of the peer.
         if id != self.control_id {
             return;
         }
@@ -169,14 +174,15 @@ impl PeerActor {
     }
 }
 
-/// Dials the peer and redials whenever the connection closes. Runs on the node with the lower id.
+/// Connects to the peer, and reconnects whenever the connection closes. Of two nodes, only the one
+/// with the lower id runs this loop.
 pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
         let address = peer.address.lock().clone();
         let dial = handshake::dial(&shared, &peer, &address, kind);
-        // Restart an interrupted attempt, because its packets may have arrived before the peer was
-        // listening.
+        // If a new attempt is requested during this one, start again immediately. The packets of
+        // this attempt may have arrived before the peer was listening.
         let Some(result) = run_until_redial(&peer, dial).await else { continue };
         match result {
             Ok(established) => {
@@ -201,10 +207,11 @@ pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKi
     }
 }
 
-/// Requests a dial-back while the peer is disconnected. Runs on the node with the higher id.
+/// Repeatedly asks the peer to connect to this node while the two are disconnected. Of two nodes,
+/// only the one with the higher id runs this loop.
 ///
-/// This speeds up reconnection after an outage, when the peer's backoff is long and each failed
-/// dial takes seconds.
+/// This speeds up reconnection after an outage. At that point the peer's backoff is long, and each
+/// of its failed connection attempts takes seconds.
 pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
@@ -233,7 +240,8 @@ pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
     }
 }
 
-/// Runs `future`, or returns `None` if a redial is requested or the peer is removed first.
+/// Runs `future` and returns its output. Returns `None` early if a new connection attempt is
+/// requested or the peer is removed.
 async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -258,7 +266,8 @@ fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
     }
 }
 
-/// Maintains and watches the tripwire of a control connection until that connection closes.
+/// Keeps a tripwire (the TCP connection for crash detection) open to the peer, and reports when the
+/// peer's process exits. Runs until the QUIC connection `link` closes.
 async fn monitor_tripwire(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -267,8 +276,8 @@ async fn monitor_tripwire(
 ) {
     let mut backoff = Backoff::default();
     loop {
-        // Poll the tripwire first, because an existing one can show whether the peer's process
-        // exited.
+        // Prefer the crash detection connection over the signal that QUIC has closed. If that TCP
+        // connection already exists, it can still show whether the peer's process exited.
         let connected = tokio::select! {
             biased;
             connected = connect_tripwire(&mut source, shared.local_addr) => connected,
@@ -292,7 +301,10 @@ async fn monitor_tripwire(
         if link.closed.is_cancelled() {
             return;
         }
-        tracing::debug!(peer = peer.node.0, "tripwire to peer is not connected, retrying");
+        tracing::debug!(
+            peer = peer.node.0,
+            "TCP connection for crash detection (tripwire) to peer is not connected, retrying"
+        );
         let delay = backoff.next_delay(&mut *shared.rng.lock());
         tokio::select! {
             biased;
@@ -312,8 +324,10 @@ async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Opt
     }
 }
 
-/// Closes a tripwire after its QUIC connection has closed. Unless this node is shutting down, sends
-/// the goodbye byte and watches briefly for the peer's exit.
+/// Closes a tripwire (the TCP connection for crash detection) after its QUIC connection has closed.
+///
+/// If this node keeps running, it sends the goodbye byte so that the peer does not assume a crash.
+/// It then waits briefly to see whether the peer's process exits.
 async fn close_tripwire(shared: &Shared, stream: &mut TcpStream) -> TripwireEnd {
     if shared.shutdown.is_cancelled() {
         return TripwireEnd::Lost;

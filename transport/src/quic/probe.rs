@@ -1,7 +1,9 @@
-//! Checks from outside a running node that a peer completes a QUIC handshake.
+//! A connectivity check that tests whether a peer completes a QUIC handshake. It runs outside the
+//! node's own network.
 //!
-//! The probe uses its own socket and never sends a handshake frame. The peer therefore does not
-//! mistake it for the node whose certificate it presents, and keeps its connections to that node.
+//! The check presents the certificate of a node that may be running and connected to the peer. It
+//! uses its own socket and stops after TLS, without sending the node protocol's handshake frame.
+//! The peer therefore keeps its existing connections to that node.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,13 +22,14 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProbeError {
-    /// The local certificate or socket is unusable.
+    /// The check could not start, because the local certificate is unusable or a UDP socket cannot
+    /// be opened.
     #[error(transparent)]
     Local(#[from] BindError),
     /// QUIC cannot connect to the address.
     #[error(transparent)]
     Address(#[from] quinn::ConnectError),
-    /// The peer is down, frozen or behind a firewall.
+    /// The peer did not respond in time. It is down, unresponsive or behind a firewall.
     #[error("no response over UDP within {HANDSHAKE_TIMEOUT:?}")]
     Timeout,
     /// The peer responded, but does not accept connections at the moment.
@@ -56,9 +59,9 @@ pub async fn probe(
     let endpoint = Endpoint::client(local)
         .map_err(|source| BindError::Socket { operation: "bind the UDP socket", source })?;
     let connecting = endpoint.connect_with(client, address, &node_dns_name(peer, cluster_id))?;
-    // In TLS 1.3, the client finishes before the server has checked the client's certificate. If
-    // the peer rejects an empty stream as a malformed handshake, it must have accepted the
-    // certificate.
+    // A completed TLS 1.3 handshake on the client does not show that the server accepted the
+    // client's certificate. To find out, open an empty stream. If the peer rejects that stream as a
+    // malformed handshake frame, it has accepted the certificate.
     let exchange = async {
         let connection = connecting.await?;
         drop(connection.open_bi().await?);

@@ -1,4 +1,5 @@
-//! Binds the UDP socket for QUIC and the TCP tripwire listener on the same port.
+//! Binds two sockets on the same port number: a UDP socket for QUIC, and a TCP listener for the
+//! connections that detect peer crashes.
 
 use std::{
     io,

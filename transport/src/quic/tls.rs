@@ -31,7 +31,8 @@ use crate::{
 const ALPN: [(&[u8], HelloVersion); 2] =
     [(b"heliograph/2", HelloVersion::V2), (b"heliograph/1", HelloVersion::V1)];
 
-/// Returns the ALPN names to offer for the given protocol versions.
+/// Returns the ALPN names to offer in the TLS handshake, for a node that supports the node-to-node
+/// protocol versions in `protocols`.
 fn alpn_protocols(protocols: ProtocolRange) -> Vec<Vec<u8>> {
     let supported = ALPN.iter().filter(|(_, version)| match version {
         HelloVersion::V2 => protocols.max >= PROTOCOL_WITH_CAPABILITIES,
@@ -77,10 +78,12 @@ const ACK_ELICITING_THRESHOLD: u32 = 10;
 /// Maximum time that a peer may delay an ACK. A longer delay would slow down loss detection.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// Receive window per lane. 8 MiB holds two frames of the maximum size.
+/// QUIC receive window for each stream (lane) from a peer. 8 MiB holds two frames of the maximum
+/// size.
 const LANE_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// Receive window per connection. With 32 MiB, a few stalled lanes do not block the others.
+/// QUIC receive window for a whole connection. With 32 MiB, a few stalled streams cannot use up the
+/// window and block the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
 /// Maximum unacknowledged data per connection. 16 MiB sustains 10 Gbit/s at a round-trip time of 12
@@ -145,7 +148,8 @@ fn server_crypto(
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
-    // Disable session resumption, so that every connection verifies the certificate again.
+    // Disable TLS session resumption, so that the peer's certificate is verified again for every
+    // new connection.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -175,8 +179,9 @@ fn transport_config(limits: &QuicLimits) -> Result<TransportConfig, BindError> {
     mtu.upper_bound(MAX_UDP_PAYLOAD_BYTES);
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
-    // Allow the handshake stream, all control lanes and one extra stream. The extra stream turns an
-    // excess stream into a detectable violation instead of a blocked sender.
+    // Allow one stream for the handshake, all streams of the main (control) connection, and one
+    // extra stream. A peer that opens too many streams can then open the extra one, and this node
+    // detects the violation. Otherwise, QUIC would just block that peer.
     let streams = 1 + link::lane_count(LinkKind::Control) + 1;
     let mut config = TransportConfig::default();
     config

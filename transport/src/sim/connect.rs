@@ -18,8 +18,9 @@ impl State {
         }
     }
 
-    /// Schedules a dial, unless the nodes are already connected, a dial is pending, or `high` is
-    /// not a peer.
+    /// Schedules an attempt by node `low` to connect to node `high` after `delay`. Does nothing if
+    /// the nodes are already connected, an attempt is already scheduled, or `high` is not a peer of
+    /// `low`.
     pub(super) fn schedule_dial(&mut self, low: NodeId, high: NodeId, delay: Duration) {
         let Some(node) = self.nodes.get(&low) else { return };
         let should_dial = node.handler.is_some() && node.peers.contains(&high);
@@ -96,8 +97,8 @@ impl State {
         self.dialing.remove(&(low, high));
         self.streams
             .retain(|(from, to, _), _| (*from, *to) != (low, high) && (*from, *to) != (high, low));
-        // The acceptor is ready when the dialer's first lane frame arrives. No other frame may
-        // arrive earlier.
+        // The accepting node considers the connection open only when the first stream data from the
+        // connecting node arrives, at the time `ready`. No other frame may arrive before that time.
         let ready = Instant::now() + self.sample_delay();
         self.open(low, high, connection, ready);
         self.schedule(ready, Event::Accepted { low, high, connection });
@@ -105,7 +106,8 @@ impl State {
 
     pub(super) fn on_accepted(&mut self, low: NodeId, high: NodeId, connection: u64) {
         if self.accepting_generation(high, low).is_some() && !self.is_blocked(low, high) {
-            // A newer connection replaces the older one.
+            // If the accepting node still has an older connection to this peer, the new connection
+            // replaces it.
             if self.connections.remove(&(high, low)).is_some() {
                 self.emit_peer_event(high, PeerEvent::Disconnected(low));
             }
@@ -118,7 +120,7 @@ impl State {
 
     fn open(&mut self, local: NodeId, peer: NodeId, connection: u64, not_before: Instant) {
         let connected_at = Instant::now();
-        // The peer may have just crashed, in which case there is no connection to open.
+        // Negotiation fails if the peer has just crashed. In that case, do not open the connection.
         let Some(info) = self.negotiate(local, peer) else { return };
         let conn = ConnectionHalf {
             connection,
@@ -132,8 +134,8 @@ impl State {
         self.emit_peer_event(local, PeerEvent::Connected(peer));
     }
 
-    /// Closes `local`'s side of a connection and notifies the peer, unless they are partitioned.
-    /// Calls in flight fail because their senders are dropped.
+    /// Closes the connection to `peer` on node `local`, and notifies `peer` unless a partition
+    /// separates the two nodes. Calls that wait for a reply on `local` fail.
     pub(super) fn close(&mut self, local: NodeId, peer: NodeId, cause: CloseCause) -> bool {
         let Some(conn) = self.connections.remove(&(local, peer)) else { return false };
         let connection = conn.connection;
@@ -171,7 +173,8 @@ impl State {
 
     pub(super) fn on_idle_timeout(&mut self, local: NodeId, peer: NodeId) {
         let Some(connection) = self.disconnect(local, peer) else { return };
-        // QUIC closes idle connections silently, so the peer must reach its own idle timeout.
+        // QUIC does not notify the peer when it closes an idle connection. The peer therefore
+        // notices only when its own idle timeout expires.
         let at = Instant::now() + self.config.idle_timeout;
         self.schedule(at, Event::IdleTimeout { local: peer, peer: local, connection });
     }

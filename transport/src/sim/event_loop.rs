@@ -1,5 +1,5 @@
-//! The event loop of the simulated network, which processes due events in order and calls the
-//! handlers.
+//! The event loop of the simulated network. It processes the scheduled events in time order and
+//! calls the nodes' handlers.
 
 use std::{
     future::poll_fn,
@@ -28,7 +28,7 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
             None => return,
         };
         match due {
-            // Wake on the next due event or on a state change, whichever comes first.
+            // Sleep until the next scheduled event is due, or until the simulation state changes.
             Some(due) => {
                 let mut changed = pin!(wake.notified());
                 let mut clock = pin!(sleep_until(due));
@@ -44,7 +44,8 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
     }
 }
 
-/// Processes all due events and returns the time of the next one.
+/// Processes all simulation events whose scheduled time has been reached. Returns the time of the
+/// next scheduled event.
 async fn process_due_events(inner: &Arc<Inner>) -> Option<Instant> {
     loop {
         let action = {
@@ -70,7 +71,8 @@ async fn execute(inner: &Arc<Inner>, action: Action) {
         }
         Action::Call { to, call, lane, request, deadline } if !to.alive.is_cancelled() => {
             let mut response = to.handler.call(call.from, lane, request, deadline);
-            // Poll the call once here, so that calls on a lane start in order.
+            // Poll the handler's future once before spawning a task for it, so that calls on the
+            // same stream start in the order they were sent.
             match futures_util::poll!(&mut response) {
                 Poll::Ready(response) => complete_call(inner, call, Some(response)),
                 Poll::Pending => {
@@ -81,7 +83,7 @@ async fn execute(inner: &Arc<Inner>, action: Action) {
                 }
             }
         }
-        // The target process crashed after the action was queued.
+        // The receiving node crashed after this handler call was queued, so skip the call.
         Action::Peer { .. } | Action::Notify { .. } | Action::Call { .. } => {}
     }
 }
@@ -98,8 +100,8 @@ async fn serve_call(
     }
 }
 
-/// Completes a served call. `response` is `None` if the deadline passed, and `Some(None)` if the
-/// handler declined.
+/// Finishes serving a simulated call, and sends the reply if there is one. `response` is `None` if
+/// the deadline passed, and `Some(None)` if the handler declined the request.
 fn complete_call(inner: &Arc<Inner>, call: InboundCall, response: Option<Option<Bytes>>) {
     inner.update(|state| match response {
         Some(Some(response)) if response.len() > MAX_FRAME_BYTES => {

@@ -1,15 +1,17 @@
 //! A deterministic simulated network that runs many nodes in one runtime.
 //!
-//! [`SimFabric`] connects the nodes and injects faults. [`SimNetwork`] is one node's
-//! [`crate::Network`]. Its observable behavior matches the QUIC implementation:
+//! [`SimFabric`] connects the nodes and injects faults. [`SimNetwork`] implements
+//! [`crate::Network`] for one node, and behaves like the QUIC implementation:
 //!
-//! - Payloads on a lane arrive in order or not at all, and a lost packet delays later ones.
-//! - A partition delays frames until it heals or the connection times out.
-//! - A crash breaks the peers' tripwires, unless they are partitioned from the node.
-//! - A restarted node is redialed with the same backoff.
+//! - Payloads on the same lane (stream) arrive in order or not at all. A lost packet delays later
+//!   payloads.
+//! - A partition delays frames until it is removed or the connection times out.
+//! - When a node crashes, its peers detect the crash immediately, unless a partition separates them
+//!   from the node.
+//! - Peers reconnect to a restarted node with the same backoff as over QUIC.
 //!
 //! A node's handler lives until the node crashes, shuts down or drops its [`SimNetwork`]. If the
-//! handler owns the network, only a crash or shutdown releases it.
+//! handler owns the network, only a crash or shutdown releases the handler.
 //!
 //! The simulation uses Tokio's clock. With `start_paused` on a current-thread runtime, the same
 //! seed and program produce the same events. Frames are not encoded, because the codec has its own
@@ -38,18 +40,18 @@ pub struct SimConfig {
     /// Maximum normal one-way delay. Delays are uniformly distributed between the minimum and this
     /// value.
     pub max_delay: Duration,
-    /// Probability of a latency spike for a packet, from 0 to 1.
+    /// Probability, from 0 to 1, that a packet gets an unusually long delay (a latency spike).
     pub spike_probability: f64,
     /// Maximum delay of a packet during a latency spike.
     pub max_spike_delay: Duration,
-    /// Probability that a transmission is lost, from 0 to 1. A lost packet is retransmitted with
-    /// exponential backoff and delays later frames on its lane.
+    /// Probability, from 0 to 1, that a packet is lost. A lost packet is retransmitted with
+    /// exponential backoff, and delays the later frames on the same stream.
     pub loss_probability: f64,
     /// Delay before the first retransmission of a lost packet.
     pub retransmit_timeout: Duration,
     /// Time without packets after which a connection closes.
     pub idle_timeout: Duration,
-    /// Maximum frames in flight on one lane. Further calls fail with
+    /// Maximum frames in flight on one lane (a simulated stream to a peer). Further calls fail with
     /// [`crate::CallError::Overloaded`].
     pub max_lane_frames: usize,
     /// Maximum concurrent calls that a node serves for one peer.
@@ -74,21 +76,24 @@ impl Default for SimConfig {
     }
 }
 
-/// State shared by the fabric and its nodes.
+/// The simulation state that a `SimFabric` shares with the `SimNetwork` of each node.
 pub(crate) struct Inner {
     state: Mutex<State>,
-    /// Wakes the event loop when an earlier event may have been scheduled.
+    /// Wakes the simulation's event loop after a state change. The change may have scheduled an
+    /// event that is due before the loop would wake by itself.
     wake: Arc<Notify>,
 }
 
 impl Inner {
-    /// Applies `f` to the state, then wakes the event loop.
+    /// Runs `f` on the locked simulation state, then wakes the event loop so that it sees any new
+    /// events.
     fn update<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         let (result, dead_handlers) = {
             let mut state = self.state.lock();
             (f(&mut state), std::mem::take(&mut state.dead_handlers))
         };
-        // Drop handlers outside the lock, because their destructors may use the network.
+        // Drop the handlers of stopped nodes only after releasing the state lock. Their destructors
+        // may use the network, which takes the same lock.
         drop(dead_handlers);
         self.wake.notify_one();
         result
@@ -101,7 +106,8 @@ impl Drop for Inner {
     }
 }
 
-/// Connects simulated nodes and injects crashes and partitions.
+/// A simulated network for tests. It connects simulated nodes, and can crash nodes and create
+/// network partitions.
 #[derive(Clone)]
 pub struct SimFabric {
     inner: Arc<Inner>,
@@ -134,8 +140,8 @@ impl SimFabric {
         Arc::new(SimNetwork::new(id, generation, Arc::clone(&self.inner)))
     }
 
-    /// Kills node `id` as `kill -9` would. Its calls and handlers stop, its peers' tripwires break,
-    /// and its [`SimNetwork`] no longer works.
+    /// Kills node `id` as `kill -9` would. The node's calls and handlers stop, its peers detect the
+    /// process exit, and its [`SimNetwork`] no longer works.
     pub fn crash(&self, id: NodeId) {
         self.inner.update(|state| state.crash(id));
     }

@@ -14,8 +14,8 @@ use crate::{
     protocol::PeerInfo,
 };
 
-/// One process on the simulated network. It loses all connections when its node crashes, shuts down
-/// or restarts. Dropping it shuts it down.
+/// The network interface of one process in the simulation. It loses all connections when its node
+/// crashes, shuts down or restarts. Dropping this value shuts the process down.
 pub struct SimNetwork {
     id: NodeId,
     generation: u64,

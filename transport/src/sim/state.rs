@@ -1,7 +1,8 @@
 //! The state of the simulated network: running nodes, connections and packets in flight.
 //!
-//! Nodes and the event loop change the state under one lock. Handler calls are collected in
-//! [`State::actions`], and the event loop makes them in order outside the lock.
+//! One lock protects the state. Calls to the nodes' handlers must not run under that lock, so they
+//! are collected in [`State::actions`]. The event loop runs them in order after it releases the
+//! lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -33,28 +34,31 @@ pub(crate) enum Reply {
     Failed,
 }
 
-/// A frame on a simulated lane.
+/// A request, reply or notification that travels between two simulated nodes.
 pub(crate) enum Packet {
     Request { id: u64, remaining: Duration, payload: Bytes },
     Reply { id: u64, reply: Reply },
     Notification(Bytes),
 }
 
-/// A handler call that the event loop makes outside the lock.
+/// A queued call to a simulated node's handler. The event loop runs it after releasing the lock on
+/// the simulation state.
 pub(crate) enum Action {
     Peer { to: Process, event: PeerEvent },
     Notify { to: Process, from: NodeId, lane: Lane, payload: Bytes },
     Call { to: Process, call: InboundCall, lane: Lane, request: Bytes, deadline: Instant },
 }
 
-/// The handler of a running process. `alive` is canceled when the process exits.
+/// A running simulated process: its handler for peer traffic, and a token (`alive`) that is
+/// canceled when the process exits.
 #[derive(Clone)]
 pub(crate) struct Process {
     pub(crate) handler: Arc<dyn Handler>,
     pub(crate) alive: CancellationToken,
 }
 
-/// The reply address of a call that is being served.
+/// Identifies a request that a simulated node is serving, with everything needed to send the reply
+/// to the caller.
 #[derive(Clone, Copy)]
 pub(crate) struct InboundCall {
     pub(crate) local: NodeId,
@@ -70,7 +74,7 @@ pub(crate) enum SendError {
     Full,
 }
 
-/// Identifies a simulated stream by sender, receiver and lane number.
+/// Identifies a simulated stream by its sending node, its receiving node and its `Lane::number`.
 pub(super) type StreamKey = (NodeId, NodeId, u8);
 
 pub(super) struct Node {
@@ -81,13 +85,14 @@ pub(super) struct Node {
     pub(super) capabilities: Capabilities,
 }
 
-/// A node's side of a simulated connection.
+/// The state that one of the two nodes keeps for a simulated connection.
 pub(super) struct ConnectionHalf {
     pub(super) connection: u64,
     pub(super) connected_at: Instant,
     /// The peer's negotiated protocol version and capabilities.
     pub(super) info: PeerInfo,
-    /// Earliest arrival time of any frame sent on this connection.
+    /// The time at which the peer is ready to receive on this connection. No frame may arrive at
+    /// the peer before this time.
     pub(super) not_before: Instant,
     pub(super) calls: BTreeMap<u64, oneshot::Sender<Reply>>,
     pub(super) inbound_calls: usize,
@@ -101,20 +106,23 @@ pub(super) struct InFlight {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    /// The frame at the head of a stream may be ready for delivery.
+    /// The oldest frame in flight on this simulated stream may have reached its receiver.
     Stream(StreamKey),
-    /// The node with the lower id dials the node with the higher id.
+    /// The node with the lower id starts connecting to the node with the higher id.
     Dial { low: NodeId, high: NodeId, generation: u64 },
     /// The handshake response reaches the dialer.
     ServerHello { low: NodeId, high: NodeId, generations: (u64, u64), connection: u64 },
-    /// The dialer's first lane frames reach the acceptor.
+    /// The first stream data from the connecting node reaches the accepting node, which completes
+    /// the handshake.
     Accepted { low: NodeId, high: NodeId, connection: u64 },
-    /// The idle timeout of `local` expires, if traffic from `peer` has been blocked since
-    /// `blocked_at`.
+    /// Node `local` closes its connection to `peer` as idle, if a partition has blocked all traffic
+    /// from `peer` since `blocked_at`.
     PartitionTimeout { local: NodeId, peer: NodeId, blocked_at: Instant },
-    /// The idle timeout of `local` expires, because the peer's side of the connection is gone.
+    /// Node `local` closes its connection to `peer` as idle, because `peer` no longer has the
+    /// connection open.
     IdleTimeout { local: NodeId, peer: NodeId, connection: u64 },
-    /// The peer's close reaches `local`. `cause` records whether the peer's process exited.
+    /// Node `local` learns that `peer` has closed the connection. `cause` records whether the
+    /// peer's process exited.
     Closed { local: NodeId, peer: NodeId, connection: u64, cause: CloseCause },
 }
 
@@ -127,7 +135,8 @@ pub(super) enum CloseCause {
 pub(crate) struct State {
     pub(crate) config: SimConfig,
     pub(crate) actions: VecDeque<Action>,
-    /// Handlers of stopped processes, which must be dropped outside the lock.
+    /// Handlers of stopped processes. They are kept here so that they can be dropped after the lock
+    /// on the simulation state is released.
     pub(crate) dead_handlers: Vec<Arc<dyn Handler>>,
     pub(super) rng: StdRng,
     pub(super) nodes: BTreeMap<NodeId, Node>,
@@ -136,11 +145,13 @@ pub(crate) struct State {
     /// Blocked (sender, receiver) paths and the time at which each was blocked.
     blocked: BTreeMap<(NodeId, NodeId), Instant>,
     isolated: BTreeSet<NodeId>,
-    /// Pairs of (lower id, higher id) with a dial in progress, mapped to the dialer's generation.
+    /// Connection attempts in progress, keyed by (lower node id, higher node id). The value is the
+    /// generation of the connecting node, a number that changes each time the node restarts.
     pub(super) dialing: BTreeMap<(NodeId, NodeId), u64>,
     pub(super) backoffs: BTreeMap<(NodeId, NodeId), Backoff>,
     events: BTreeMap<(Instant, u64), Event>,
-    /// Source of unique ids for process generations, connections, calls and events.
+    /// Counter from which the simulation takes unique ids for started processes, connections, calls
+    /// and events.
     counter: u64,
     start: Instant,
     pub(super) trace_hash: std::hash::DefaultHasher,
@@ -220,7 +231,8 @@ impl State {
         }
     }
 
-    /// Stops node `id` if the given generation of its process is still running.
+    /// Stops node `id`, but only if it is still running the process that `generation` identifies. A
+    /// node gets a new generation number each time it starts.
     pub(crate) fn stop(&mut self, id: NodeId, generation: u64) {
         if self.live_node(id, generation).is_some() {
             self.crash(id);
@@ -303,8 +315,8 @@ impl State {
         if self.blocked.remove(&(from, to)).is_none() {
             return;
         }
-        // Retransmit the frames that the partition blocked, if the sender's connection is still
-        // open.
+        // The partition is gone, so schedule a retransmission of the frames that it blocked. Frames
+        // of a connection that the sender has since closed are discarded.
         let connection = self.connections.get(&(from, to)).map(|conn| conn.connection);
         let keys: Vec<_> =
             self.streams.range((from, to, 0)..=(from, to, u8::MAX)).map(|(key, _)| *key).collect();
@@ -347,7 +359,8 @@ impl State {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Processes the next event that is due at `now`. Returns `false` if none is due.
+    /// Processes the earliest simulation event that is scheduled at or before `now`. Returns
+    /// `false` if there is no such event.
     pub(crate) fn step(&mut self, now: Instant) -> bool {
         let Some(entry) = self.events.first_entry() else { return false };
         if entry.key().0 > now {

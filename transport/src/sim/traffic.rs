@@ -1,4 +1,5 @@
-//! Sends, delays and delivers frames in order on simulated lanes.
+//! Sends frames between simulated nodes, delays them, and delivers the frames of each stream in
+//! order.
 
 use std::{collections::VecDeque, hash::Hasher, sync::Arc, time::Duration};
 
@@ -60,8 +61,9 @@ impl State {
         Ok(())
     }
 
-    /// Sends the reply to a served call. Replies skip the lane limit, because the peer's call limit
-    /// already bounds them.
+    /// Sends the reply to a request that a simulated node has served. Replies are exempt from the
+    /// limit on frames per stream, because the limit on concurrent calls already bounds their
+    /// number.
     pub(crate) fn reply(&mut self, call: InboundCall, reply: Reply) {
         if self.release_call(call) {
             let packet = Packet::Reply { id: call.id, reply };
@@ -90,8 +92,8 @@ impl State {
         }
         let frame = stream.pop_front().expect("the stream was checked to be non-empty");
         self.deliver(from, to, lane_number, frame, now);
-        // Frames that were blocked behind a late frame have missed their own events, so schedule
-        // another.
+        // The next frame may already be overdue because it waited behind the frame just delivered.
+        // Its own delivery event has then passed, so schedule a new one.
         if self.streams[&key].front().is_some_and(|frame| frame.arrives_at <= now) {
             self.schedule(now, Event::Stream(key));
         }
@@ -125,7 +127,8 @@ impl State {
             }
             Packet::Reply { id, reply } => {
                 if let Some(caller) = conn.calls.remove(&id) {
-                    // The caller may have just dropped its receiver.
+                    // Ignore a send error, because the caller may have just stopped waiting for the
+                    // reply.
                     let _ = caller.send(reply);
                 }
             }
@@ -145,8 +148,8 @@ impl State {
         }
     }
 
-    /// Releases the slot of a served call without sending a reply. Returns `false` if the call's
-    /// connection is closed.
+    /// Stops counting `call` toward the limit on concurrent calls, without sending a reply. Returns
+    /// `false` if the call's connection is closed.
     pub(crate) fn release_call(&mut self, call: InboundCall) -> bool {
         match self.connections.get_mut(&(call.local, call.from)) {
             Some(conn) if conn.connection == call.connection => {

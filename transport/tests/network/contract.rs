@@ -14,7 +14,8 @@ use heliograph_transport::{
 };
 use tokio::time::Instant;
 
-/// Concurrent call limit, high enough for all tests that do not target it.
+/// Limit on concurrent calls per peer. It is high enough that only the tests of this limit reach
+/// it.
 const MAX_CALLS: usize = 1_000;
 
 const LANES: [Lane; 4] =
@@ -57,7 +58,8 @@ contract!(
     peer_info_reports_remote_capabilities,
 );
 
-/// Waits until a call on the bulk lane succeeds, because bulk connections emit no peer event.
+/// Waits until the separate connection for large transfers (`Lane::Bulk`) to `peer` is established.
+/// That connection emits no peer event, so this function retries a call until it succeeds.
 async fn wait_for_bulk_lane(node: &support::harness::TestNode, peer: NodeId) {
     loop {
         let call =
@@ -79,7 +81,8 @@ async fn call_succeeds_on_every_lane<H: Harness>() {
             let response = from.network.call(to, lane, request.clone(), test_deadline()).await;
             assert_eq!(response.unwrap(), request);
         }
-        // Skip the calls made by `wait_for_bulk_lane`.
+        // Wait until node 2 has recorded this test's call. This skips the earlier calls that
+        // `wait_for_bulk_lane` made.
         let call = Observed::Call(one.id, lane, Bytes::from(format!("{lane:?}")));
         wait_for(&mut two.observed, |observed| *observed == call).await;
     }
@@ -90,7 +93,8 @@ async fn notifications_on_one_lane_arrive_in_order<H: Harness>() {
     wait_for_bulk_lane(&one, two.id).await;
     for lane in LANES {
         for number in 0..500u32 {
-            // Use payload sizes both below and above the writer's copy limit.
+            // The QUIC network copies small payloads into a shared buffer and queues large payloads
+            // separately. Mix both sizes, to check that the order is preserved.
             let mut payload = vec![0; if number % 50 == 0 { 20_000 } else { 4 }];
             payload[..4].copy_from_slice(&number.to_be_bytes());
             one.network.notify(two.id, lane, payload.into()).unwrap();
@@ -284,7 +288,8 @@ async fn removed_peer_stays_disconnected_until_added_again<H: Harness>() {
         one.network.call(two.id, Lane::Urgent, Bytes::from_static(b"wait"), test_deadline());
     harness.set_peers(&two, &[]);
     for (node, peer) in [(&mut one, two.id), (&mut two, NodeId(1))] {
-        // The process is still running, so the tripwire must not break.
+        // The peer was only removed and its process is still running. The event must therefore be
+        // `Disconnected`, and not `TripwireBroken`, which reports a process exit.
         let event =
             wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await;
         assert_eq!(event, Observed::Peer(PeerEvent::Disconnected(peer)));
@@ -303,7 +308,8 @@ async fn no_peer_connects_before_serve<H: Harness>() {
     let two = harness.network(NodeId(2));
     let mut one = harness.start_node(1, &[2]);
     two.set_peers(vec![(NodeId(1), harness.address(NodeId(1)))]);
-    // Wait long enough for several dial attempts. With paused time, this is instant.
+    // Wait long enough for node 1 to make several connection attempts. The simulated network uses a
+    // paused clock, so there the wait takes no real time.
     let attempts = tokio::time::timeout(Duration::from_millis(500), one.observed.recv());
     assert_eq!(attempts.await.ok(), None);
     let (handler, _observed) = support::TestHandler::new();

@@ -20,11 +20,12 @@ use tokio::{
     time::timeout,
 };
 
-/// The id of the node under attack.
+/// The id of the node to which the tests send invalid traffic.
 const TARGET: NodeId = NodeId(3);
 const HONEST: u16 = 2;
 const ATTACKER: u16 = 1;
-/// A peer that the target dials.
+/// A peer whose id is higher than that of `TARGET`, so that `TARGET` is the node that must open the
+/// connection.
 const DIALED_PEER: u16 = 4;
 
 struct Fixture {
@@ -161,8 +162,8 @@ async fn missing_untrusted_or_misnamed_certificate_is_rejected() {
     for identity in [None, Some(&foreign)] {
         let error = match RawPeer::connect(&roots, identity, TARGET, address).await {
             Err(error) => error,
-            // In TLS 1.3, the client finishes before the server has checked the client's
-            // certificate.
+            // In TLS 1.3, the client's handshake can succeed before the server has checked the
+            // client's certificate. The rejection then arrives as a connection close.
             Ok(raw) => timeout(TEST_TIMEOUT, raw.connection.closed()).await.unwrap(),
         };
         assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
@@ -185,7 +186,7 @@ async fn dial_to_wrong_node_does_not_connect() {
     let mut harness = QuicHarness::new(10);
     let mut one = harness.start_node(1, &[]);
     let _two = harness.start_node(2, &[1]);
-    // Configure node 3 with the address of node 2.
+    // Give node 1 a wrong address for node 3, at which node 2 is listening.
     one.network.set_peers(vec![(NodeId(3), harness.address(NodeId(2)))]);
     let connected = timeout(Duration::from_millis(500), one.observed.recv()).await;
     assert!(connected.is_err(), "{connected:?}");
@@ -279,13 +280,14 @@ async fn random_garbage_does_not_affect_other_peers() {
         let raw = fixture.connect_raw(ATTACKER).await;
         if rng.random_bool(0.3) {
             let mut hello = RawHello::new(ATTACKER).encode();
-            // Leave the incarnation intact, because a higher value would lock out the later rounds.
+            // Corrupt a random byte of the handshake, but not the 4-byte incarnation counter. If
+            // the target saw a higher value, it would reject the later rounds as outdated.
             let offset = rng.random_range(0..hello.len() - 4);
             let offset = if offset < 21 { offset } else { offset + 4 };
             hello[offset] ^= rng.random_range(1..=255u8);
             let mut server_hello = raw.send_hello(&hello).await;
-            // The hello may be rejected, accepted or time out. None of these may affect the next
-            // round.
+            // The target may reject the corrupted handshake, accept it or wait for more data. Any
+            // result is fine, as long as the next round of the test still works.
             let _ = timeout(Duration::from_millis(50), server_hello.read_to_end(1_000)).await;
             continue;
         }
@@ -295,7 +297,8 @@ async fn random_garbage_does_not_affect_other_peers() {
             let mut bytes = vec![0; rng.random_range(1..3_000)];
             rng.fill(&mut bytes[..]);
             if rng.random_bool(0.7) {
-                // Write a valid header, so that the random payloads, ids and replies get processed.
+                // Give the random bytes a valid frame header, so that the target gets past the
+                // header check and processes random payloads, request ids and replies.
                 let length = (bytes.len().max(18) - 4) as u32;
                 bytes.resize(length as usize + 4, 0);
                 bytes[..4].copy_from_slice(&length.to_be_bytes());
@@ -338,7 +341,8 @@ async fn unauthenticated_tripwire_connections_are_dropped() {
             .expect("the target should drop the connection");
         assert!(result.is_err());
     }
-    // A real peer must still get a working tripwire afterward.
+    // After the invalid TCP connections, crash detection must still work for a real peer. Connect a
+    // peer, stop it, and expect the target to report its exit.
     let late = fixture.harness.start_node(ATTACKER, &[TARGET.0]);
     fixture.target.wait_for_event(PeerEvent::Connected(late.id)).await;
     late.network.shutdown().await;

@@ -45,14 +45,16 @@ async fn renewed_identity_applies_only_to_new_connections() {
     renewed.set_peers(peers.clone());
     old.wait_for_event(PeerEvent::Connected(NodeId(5))).await;
 
-    // The new identity is signed by another CA and trusts only that CA.
+    // Create a second CA for the node's new identity. That identity is signed by the second CA and
+    // trusts no other CA.
     let mut new_ca_harness = QuicHarness::new(10);
     let other_identity = new_ca_harness.ca().issue_for_node(NodeId(9), CLUSTER);
     let error = renewed.renew_identity(&other_identity).unwrap_err();
     assert!(matches!(error, BindError::Identity(IdentityError::NodeMismatch { .. })), "{error}");
     renewed.renew_identity(&new_ca_harness.ca().issue_for_node(NodeId(5), CLUSTER)).unwrap();
 
-    // New peers use the new CA. Node 3 dials node 5, and node 5 dials node 7.
+    // After its renewal, node 5 must connect to peers that use the new CA. Test both directions:
+    // node 3 connects to node 5, and node 5 connects to node 7.
     for id in [3, 7] {
         let mut new = new_ca_harness.start_node(id, &[]);
         new.network.set_peers(vec![(NodeId(5), harness.address(NodeId(5)))]);
@@ -73,7 +75,8 @@ async fn shutdown_releases_handler_and_port() {
     drop(one);
     assert!(handler.upgrade().is_none());
     drop(two);
-    // Binding panics if the ports were not released.
+    // Bind both nodes' addresses again. This panics if the stopped networks have not released their
+    // ports.
     harness.network(NodeId(1));
     harness.network(NodeId(2));
 }
@@ -82,7 +85,8 @@ async fn shutdown_releases_handler_and_port() {
 async fn handler_panic_fails_only_that_call() {
     let (one, mut two) = connected_pair(&mut QuicHarness::new(10)).await;
     let lane = Lane::Shared(3);
-    // Exceed the concurrent call limit, to check that a panic releases its permit.
+    // Make 20 calls that panic, which is more than the limit of 10 concurrent calls. This checks
+    // that a call that panicked no longer counts toward the limit.
     for _ in 0..20 {
         one.network.notify(two.id, lane, Bytes::from_static(b"panic")).unwrap();
         let call = one.network.call(two.id, lane, Bytes::from_static(b"panic"), test_deadline());
@@ -188,7 +192,8 @@ async fn saturated_connection_makes_progress() {
     const CALLS: u32 = 64;
     const BYTES: usize = 1 << 20;
     let (one, two) = connected_pair(&mut QuicHarness::new(CALLS as usize)).await;
-    // Send enough traffic for path MTU discovery to finish.
+    // First send enough small calls for QUIC's path MTU discovery to finish, so that the large
+    // calls use packets of the maximum size.
     for _ in 0..200 {
         one.network
             .call(two.id, Lane::Urgent, Bytes::from_static(b"a"), test_deadline())
@@ -219,7 +224,8 @@ async fn probe_verifies_both_certificates_and_keeps_existing_connections() {
 
     let wrong_node = probe(&identity, CLUSTER, NodeId(9), address).await;
     assert!(matches!(wrong_node, Err(ProbeError::Rejected(_))), "{wrong_node:?}");
-    // This client trusts the peer's CA, so only the peer can reject the handshake.
+    // Probe with a certificate from another CA, but keep trusting the peer's CA. The rejection must
+    // therefore come from the peer and not from the probe.
     let foreign =
         Identity { roots: identity.roots, ..TestCa::new().issue_for_node(one.id, CLUSTER) };
     let untrusted = probe(&foreign, CLUSTER, two.id, address).await;

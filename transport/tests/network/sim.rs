@@ -83,7 +83,8 @@ async fn one_way_partition_allows_reverse_traffic() {
     })
     .await;
     one.network.notify(TWO, Lane::Urgent, bytes("stays")).unwrap();
-    // Node 2 receives nothing and times out first. Node 1 then stops receiving and times out too.
+    // The partition blocks only traffic from node 1 to node 2, so node 2 reaches its idle timeout
+    // first. Node 2 then stops sending, and node 1 times out later.
     assert_eq!(next_peer_event(&mut two).await, PeerEvent::Disconnected(ONE));
     assert!(one.network.is_connected(TWO));
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
@@ -111,7 +112,8 @@ async fn crash_breaks_tripwires_and_cancels_calls() {
     let mut restarted = harness.start_node(2, &[1]);
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
     assert_eq!(next_peer_event(&mut restarted).await, PeerEvent::Connected(ONE));
-    // Operations on the crashed process must not affect the restarted one.
+    // Calls on the old network handle of the crashed process must not affect the restarted process
+    // with the same node id.
     two.network.shutdown().await;
     two.network.set_peers(Vec::new());
     restarted.network.call(ONE, Lane::Urgent, bytes("alive"), test_deadline()).await.unwrap();
@@ -173,8 +175,8 @@ async fn packet_loss_delays_frames_and_preserves_order() {
     assert!(start.elapsed() > SimConfig::default().retransmit_timeout);
 }
 
-/// Runs three nodes with random traffic and faults. Returns each node's event log and the fabric's
-/// trace hash.
+/// Runs three simulated nodes with random traffic and faults. Returns each node's event log and a
+/// hash of all simulation events.
 async fn run_random_faults(seed: u64) -> (Vec<Vec<String>>, u64) {
     let mut harness = SimHarness { fabric: SimFabric::new(seed) };
     let mut rng = StdRng::seed_from_u64(seed);

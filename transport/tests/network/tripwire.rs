@@ -1,4 +1,5 @@
-//! Tests that the tripwire detects a killed process immediately.
+//! Tests that a node immediately detects when a peer's process is killed. Detection uses the
+//! tripwire, an idle TCP connection that the kernel closes when the process exits.
 
 use std::{
     env,
@@ -34,7 +35,7 @@ struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // The child may have exited already.
+        // Ignore errors from `kill` and `wait`, because the child process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -66,7 +67,8 @@ async fn assert_kill_is_detected(parent: u16, child: u16) {
     let (mut process, port) = spawn_node(child, &node, &harness);
     node.network.set_peers(vec![(NodeId(child), format!("127.0.0.1:{port}"))]);
     node.wait_for_event(PeerEvent::Connected(NodeId(child))).await;
-    // A successful call shows that both sides are connected.
+    // Make one successful call before killing the child process, to be sure that both nodes
+    // consider the connection established.
     let call = |payload: &'static str| {
         let request = Bytes::from_static(payload.as_bytes());
         node.network.call(NodeId(child), Lane::Urgent, request, test_deadline())

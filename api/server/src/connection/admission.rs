@@ -21,8 +21,9 @@ use crate::{
     },
 };
 
-/// Minimum age of a long poll before it can be evicted. Evicted clients reconnect immediately, so
-/// earlier eviction would cost more than it saves.
+/// Minimum time that a long poll waits before the server may end it to make room for other
+/// connections. The client reconnects immediately, so ending the long poll earlier would cost more
+/// than it saves.
 const MIN_WAIT_BEFORE_EVICTION: Duration = Duration::from_secs(10);
 /// Minimum interval between repeats of the same warning.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -33,25 +34,27 @@ pub(crate) struct ListenerState {
     pub(crate) scheme: Scheme,
     pub(crate) trusted_proxies: Vec<Subnet>,
     permits: Arc<Semaphore>,
-    /// Notified when few connection slots are free.
+    /// Notified when the listener is close to its maximum number of connections.
     nearly_full: Notify,
     limiter: Arc<ConnectionLimiter>,
     memory: Arc<MemoryPool>,
-    /// Source of the operator's per-address limits and bans. `None` on the admin and health ports.
+    /// The relay service, which supplies the per-address limits and bans that the operator has set.
+    /// `None` on the admin and health ports.
     relay: Option<Arc<dyn Relay>>,
     /// Time of the last warning about a rate-limited proxy, and the number of warnings suppressed
     /// since.
     last_warning: Mutex<Option<(Instant, u64)>>,
 }
 
-/// A connection slot, released on drop.
+/// Counts one connection toward the listener's connection limits until it is dropped.
 pub(crate) struct AdmissionPermit {
     _permit: OwnedSemaphorePermit,
     client_permit: Option<ConnectionPermit>,
 }
 
 impl ListenerState {
-    /// Creates the state of a listener. If `relay` is set, its client policy applies.
+    /// Creates the state that a listener's connections share. If `relay` is set, the listener
+    /// enforces the per-address limits and bans that `relay` supplies.
     pub(crate) fn new(config: &ListenerConfig, relay: Option<Arc<dyn Relay>>) -> Arc<Self> {
         let limits = config.limits.clone();
         Arc::new(Self {
@@ -100,7 +103,7 @@ impl ListenerState {
         }
     }
 
-    /// Returns the limit key for a connection from `address`.
+    /// Returns the key under which a connection from `address` is counted for per-address limits.
     pub(crate) fn client_addr_for_ip(&self, address: IpAddr) -> ClientAddr {
         let is_shared = self.relay.as_ref().is_some_and(|relay| relay.is_shared_address(address));
         ClientAddr::from(address).with_shared(is_shared)
@@ -124,8 +127,10 @@ impl ListenerState {
         self.client_addr_for_ip(address).with_ambiguous(is_ambiguous)
     }
 
-    /// Records that a request exceeded a per-address limit. Logs a warning if the address is a
-    /// trusted proxy, because many clients then share one limit and only the operator can fix that.
+    /// Records that a request was rejected because it exceeded a per-address limit.
+    ///
+    /// Logs a warning if the address belongs to a trusted proxy. In that case many clients share
+    /// one limit, which only the operator can fix.
     pub(crate) fn record_rejection(&self, headers: &HeaderMap, peer: IpAddr) {
         let (address, _) = forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
         if !Subnet::any_contains(&self.trusted_proxies, address) {
@@ -147,7 +152,9 @@ impl ListenerState {
         );
     }
 
-    /// Admits a request. A proxied request or WebSocket counts toward the connection limit of the
+    /// Checks a request against the address bans and the per-address connection limit.
+    ///
+    /// A request or WebSocket that arrives through a trusted proxy counts as one connection of the
     /// client behind the proxy.
     ///
     /// # Errors
@@ -180,8 +187,9 @@ impl ListenerState {
         }
     }
 
-    /// Waits until a long poll should give up its connection slot. When slots run low, the oldest
-    /// long polls are evicted before any connection is rejected.
+    /// Waits until a long poll should end early to make room for other connections. When a
+    /// connection limit is almost reached, the oldest long polls are ended before any new
+    /// connection is rejected.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
         let client_nearly_full = client_addr
@@ -205,7 +213,8 @@ impl ListenerState {
 }
 
 impl AdmissionPermit {
-    /// Creates a permit for a short-lived connection that is over the limit.
+    /// Creates a permit for a connection that exceeds the listener's connection limit. Such a
+    /// connection stays open only briefly, to receive an error or a health probe result.
     pub(crate) fn overflow(permit: OwnedSemaphorePermit) -> Self {
         Self { _permit: permit, client_permit: None }
     }

@@ -20,17 +20,19 @@ use crate::{ClientAddr, MemoryBudget, connection::readiness_probers::ReadinessPr
 /// second, and a small drain still finishes quickly.
 const MAX_CLOSE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Timeout for long polls that start during a drain. It is not zero, because removing a node takes
-/// minutes and clients reconnect as soon as a poll returns.
+/// Timeout for long polls that start while the node is draining.
+///
+/// Clients send a new long poll as soon as one returns, and removing a node takes minutes. With a
+/// timeout of zero, clients would poll in a tight loop for all that time.
 const DRAINING_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit of a long poll or event stream. A drain ends the wait early.
 #[derive(Debug)]
 pub struct LongPoll {
-    /// Maximum time to wait.
+    /// Maximum time that the long poll waits before it responds.
     pub wait: Duration,
     started_at: Instant,
-    /// Canceled when the poll must return early.
+    /// Canceled when a drain or shutdown requires the long poll to respond before its timeout.
     cancelled: CancellationToken,
 }
 
@@ -40,7 +42,7 @@ impl LongPoll {
         self.cancelled.cancelled().await;
     }
 
-    /// Waits until the poll is canceled or times out.
+    /// Waits until the long poll times out, or until a drain or shutdown ends it early.
     pub async fn finished(&self) {
         let _ =
             timeout(self.wait.saturating_sub(self.started_at.elapsed()), self.cancelled()).await;
@@ -58,7 +60,8 @@ struct CloseSchedule {
     interval: Duration,
 }
 
-/// The state of one drain. Canceling a drain starts a new round.
+/// The signals and schedule for one attempt to drain the node's client connections. If the drain is
+/// canceled, a fresh `DrainRound` replaces this one.
 pub(crate) struct DrainRound {
     /// Canceled when HTTP connections must close.
     draining: CancellationToken,
@@ -79,7 +82,8 @@ impl DrainRound {
         self.closing.clone().cancelled_owned()
     }
 
-    /// Claims the next slot in the close schedule and returns a random time within it.
+    /// Returns the time at which the calling WebSocket should close during a drain. Each call takes
+    /// the next interval of the schedule and picks a random time within it.
     pub(crate) fn next_close_time(&self, entropy: &mut FastRng) -> Instant {
         let now = Instant::now();
         let mut schedule = self.schedule.lock();
@@ -139,7 +143,8 @@ impl ConnectionContext {
 pub struct DrainController {
     shutdown: CancellationToken,
     current: RwLock<Arc<DrainRound>>,
-    /// Readiness probers that should see the node as not ready before it stops.
+    /// Proxies and other callers that regularly probe `/readyz`. They should see that the node is
+    /// not ready before the node stops.
     pub(crate) probers: ReadinessProbers,
     connections: TaskTracker,
 }
@@ -215,7 +220,7 @@ impl DrainController {
         }
     }
 
-    /// Cancels the drain, so that new connections stay open.
+    /// Stops draining the node, so that new client connections are no longer asked to close.
     pub(crate) fn cancel(&self) {
         *self.current.write() = DrainRound::new(&self.shutdown);
     }

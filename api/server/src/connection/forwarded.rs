@@ -65,15 +65,17 @@ pub(crate) fn client_ip(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -
     let Some(client_ip) = clients.next() else {
         return (!has_any(headers, [&FORWARDED_HOST, &FORWARDED_PROTO])).then_some(peer);
     };
-    // A proxy sets one of the two headers and may pass on a forged value in the other, so both must
-    // agree.
+    // A proxy sets either `Forwarded` or `X-Forwarded-For`, and may pass on a value that the client
+    // forged in the other header. If both headers are present, they must therefore name the same
+    // client.
     clients.all(|other| other == client_ip).then_some(client_ip).flatten()
 }
 
-/// Returns the IP address for rate limiting, and whether a trusted proxy left the client ambiguous.
+/// Returns the IP address to use for rate limiting, and an "ambiguous" flag. The flag is `true` if
+/// the request came through a trusted proxy whose headers do not clearly identify the client.
 ///
-/// An attacker can cause this ambiguity. Ambiguous requests therefore share one limit, separate
-/// from the proxy's own.
+/// An attacker can make its own requests ambiguous. All ambiguous requests from a proxy therefore
+/// share one rate limit, which is separate from the limit for the proxy's own requests.
 pub(crate) fn rate_limit_ip(
     headers: &HeaderMap,
     peer: IpAddr,
@@ -209,7 +211,8 @@ mod tests {
         assert_eq!(client(&x_forwarded("unknown"), "127.0.0.1"), None);
         let rfc7239 = "for=\"[2001:db8::7]:4711\";proto=https, for=10.0.0.3:80";
         assert_eq!(client(&[("forwarded", rfc7239)], "127.0.0.1"), expect_ip("2001:db8::7"));
-        // The proxy passes on a value from the client and appends its own.
+        // The client sent an invalid `X-Forwarded-For` value, and the proxy appended the real
+        // client address. The appended address must be used.
         assert_eq!(client(&x_forwarded("\u{ff}, 192.0.2.9"), "127.0.0.1"), expect_ip("192.0.2.9"));
         let lines = [("x-forwarded-for", "10.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(client(&lines, "127.0.0.1"), expect_ip("192.0.2.9"));

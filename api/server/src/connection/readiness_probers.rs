@@ -13,9 +13,11 @@ use tokio::{
 
 /// Maximum number of tracked probers, enough for several proxies and an orchestrator.
 const MAX_PROBERS: usize = 64;
-/// A prober is considered stopped once its probe is late by more than this.
+/// If a regular caller of `/readyz` is later than this with its next probe, the node assumes that
+/// the caller has stopped probing.
 const PROBE_TOLERANCE: Duration = Duration::from_millis(250);
-/// Time for a prober to act on the result, and for requests that it already forwarded to arrive.
+/// Extra wait after the proxies have seen that the node is not ready. It lets them stop routing to
+/// the node, and lets the requests that they already forwarded arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
 
 /// Identifies a prober by IP address and user agent.
@@ -36,7 +38,8 @@ impl ProbeHistory {
     }
 }
 
-/// The recent probe history of each readiness prober.
+/// Tracks the proxies and other callers that probe `/readyz`: when each one last probed, at what
+/// interval, and whether it saw the node as ready.
 #[derive(Default)]
 pub(crate) struct ReadinessProbers {
     probers: Mutex<HashMap<ProberId, ProbeHistory>>,
@@ -67,8 +70,8 @@ impl ReadinessProbers {
         self.probed.notify_waiters();
     }
 
-    /// Waits until every regular prober has seen that the node is not ready. Ignores probers whose
-    /// next probe is due after `timeout`.
+    /// Waits until every caller that regularly probes `/readyz` has seen that the node is not
+    /// ready. Ignores callers whose next probe is expected after `timeout`.
     pub(crate) async fn wait_until_notified(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut has_waited = false;
@@ -78,7 +81,8 @@ impl ReadinessProbers {
             probed.as_mut().enable();
             let Some(next_probe) = self.last_pending_probe(deadline) else { break };
             has_waited = true;
-            // A prober that misses its expected time is treated as stopped.
+            // Wait for the next readiness probe. If it does not arrive on time, the next loop
+            // iteration assumes that its sender has stopped probing.
             let _ = timeout_at((next_probe + PROBE_TOLERANCE).min(deadline), probed).await;
         }
         if has_waited {
@@ -86,8 +90,10 @@ impl ReadinessProbers {
         }
     }
 
-    /// Returns the latest expected probe before `deadline` among the probers that still consider
-    /// the node ready.
+    /// Returns the time of the last readiness probe that a shutdown must wait for.
+    ///
+    /// Considers only callers that still see the node as ready and are expected to probe again
+    /// before `deadline`.
     fn last_pending_probe(&self, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
         let probers = self.probers.lock();
@@ -111,7 +117,7 @@ mod tests {
         ([127, 0, 0, 1].into(), name.to_owned())
     }
 
-    /// Probes `count` times at 1-second intervals.
+    /// Records `count` readiness probes from the caller `name`, one per second.
     async fn probe(
         probers: Arc<ReadinessProbers>,
         name: &'static str,

@@ -1,4 +1,5 @@
-//! A stream wrapper that times out stalled writes and tracks the memory of unanswered requests.
+//! A stream wrapper that fails a write if the peer stops reading. It also charges the bytes of
+//! unanswered requests to the client memory budget.
 
 use std::{
     future::Future,

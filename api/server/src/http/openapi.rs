@@ -49,8 +49,8 @@ impl RenderedSpec {
     }
 }
 
-/// Depth to which objects are merged. Operations of a path and individual components must be
-/// unique.
+/// Number of nesting levels at which OpenAPI fragments are merged. Two fragments may share a path,
+/// but may not define the same operation or the same component.
 const MAX_MERGE_DEPTH: u8 = 2;
 
 fn merge(

@@ -28,7 +28,8 @@ pub(crate) fn check_content_length(headers: &HeaderMap, max_bytes: usize) -> Res
     match length {
         Some(bytes) if bytes <= max_bytes as u64 => Ok(()),
         Some(_) => Err(too_large(max_bytes)),
-        // hyper normally rejects an invalid `Content-Length` before this point.
+        // The `Content-Length` is not a number. hyper normally rejects such a request before it
+        // reaches this function.
         None => Err(codes::BAD_REQUEST.into()),
     }
 }

@@ -128,8 +128,8 @@ impl RequestContext {
         Some(self.listener.client_addr(&self.parts.headers, self.peer()?))
     }
 
-    /// Records that a per-address limit rejected the request. Operators are warned if the address
-    /// belongs to a proxy.
+    /// Records that this request was rejected by a per-address limit. Logs a warning for the
+    /// operator if the address belongs to a trusted proxy.
     pub fn record_rejection(&self) {
         if let Some(peer) = self.peer() {
             self.listener.record_rejection(&self.parts.headers, peer);

@@ -74,7 +74,7 @@ pub(crate) struct Resource {
     /// WebSocket subprotocols. The first is the default for clients that request none.
     protocols: Vec<SubProtocol>,
     pub(crate) is_probe: bool,
-    /// Whether requests bypass the listener's guard.
+    /// Whether requests to this path skip the listener's authorization check.
     pub(crate) is_public: bool,
 }
 
@@ -171,7 +171,8 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     pub(crate) fn new(router: Router, listener: Arc<ListenerState>, cors_enabled: bool) -> Self {
         for resource in &router.resources {
-            // Initialize the status series that alerts depend on.
+            // Create each route's request counters for status 500 and 503 with a value of zero,
+            // because alerts depend on these series.
             for status in ["500", "503"] {
                 counter!(REQUESTS, "route" => resource.name, "status" => status).increment(0);
             }

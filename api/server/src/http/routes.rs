@@ -53,9 +53,10 @@ pub struct Routes<'a> {
     pub(crate) conflict: &'a mut Option<DuplicateRegistration>,
     /// The CPU budget that these routes are charged to.
     pub(crate) cpu: CpuBudget,
-    /// Whether new routes are health probes. Set by [`Routes::probes`].
+    /// Whether the routes registered from now on are health probes. Set by [`Routes::probes`].
     pub(crate) is_probe: bool,
-    /// Whether new routes bypass the guard. Set by [`Routes::public`].
+    /// Whether the routes registered from now on skip the port's authorization check. Set by
+    /// [`Routes::public`].
     pub(crate) is_public: bool,
 }
 
@@ -113,8 +114,8 @@ impl Routes<'_> {
             let (state, handler, cpu) = (Arc::clone(&state), Arc::clone(&handler), cpu.clone());
             Box::pin(async move {
                 let mut result = if cpu.is_limited() {
-                    // The future is boxed so that routes without a CPU limit do not pay for its
-                    // size.
+                    // Box the CPU-limited future. Otherwise it would also enlarge the futures of
+                    // routes that have no CPU limit.
                     Box::pin(cpu.limit_request(ctx.client_addr(), handler.call(&state, &mut ctx)))
                         .await
                 } else {
@@ -155,14 +156,15 @@ impl Routes<'_> {
         self.check_conflict(is_new, description)
     }
 
-    /// Marks the following routes as health probes. Probes are served even above the connection
-    /// limit and get no CORS headers.
+    /// Marks the routes registered after this call as health probes. These routes are served even
+    /// when the connection limit is reached, and their responses have no CORS headers.
     pub(crate) fn probes(&mut self) -> &mut Self {
         self.is_probe = true;
         self
     }
 
-    /// Marks the following routes as public, so they bypass the port's guard.
+    /// Marks the routes registered after this call as public. Requests to public routes skip the
+    /// port's authorization check.
     pub fn public(&mut self) -> &mut Self {
         self.is_public = true;
         self

@@ -106,7 +106,8 @@ pub(crate) fn select_protocol<'a>(
     }
 }
 
-/// Connects a WebSocket to the server's memory budget, drain signal and connection limit.
+/// The server resources of one WebSocket connection: its memory reservation, its signal to close
+/// when the node drains, and its permit under the per-client connection limit.
 pub(crate) struct WebSocketHost {
     reservation: MemoryReservation,
     closing: Pin<Box<WaitForCancellationFutureOwned>>,

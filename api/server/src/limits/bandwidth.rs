@@ -1,7 +1,7 @@
-//! Bandwidth limits in bytes per second, for each direction.
+//! Bandwidth limits for clients in bytes per second, with separate limits for upload and download.
 //!
-//! A client over its rate is delayed, and no data is dropped. TCP backpressure slows the sender
-//! down.
+//! If a client exceeds its limit, the server delays reads or writes and drops no data. TCP
+//! backpressure then slows down the sender.
 
 use std::{
     collections::HashMap,
@@ -12,13 +12,16 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Burst size, expressed as time at the configured rate.
+/// Determines the largest burst. A client may transfer at once as many bytes as its bandwidth limit
+/// allows in this time.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
-/// Minimum number of bytes granted at once, to avoid tiny transfers. Capped at the rate itself.
+/// A throttled client waits until it may transfer at least this many bytes, which avoids tiny
+/// transfers. If the bytes-per-second limit is lower than this value, that limit is used instead.
 const MIN_GRANT_BYTES: u64 = 1024;
 /// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
 const STRIPES: usize = 16;
-/// Maximum keys per stripe. If a stripe is full of active keys, further keys are not limited.
+/// Maximum number of keys in one stripe (a separately locked part of the limiter's table). If a
+/// stripe is full of active keys, the bandwidth of further keys is not limited.
 const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
 /// The direction of client traffic.
@@ -38,11 +41,12 @@ pub trait Throttle: Send + Sync {
     /// If the allowance is exhausted, returns the time at which to try again.
     fn available(&self, direction: TrafficDirection) -> Result<usize, Instant>;
 
-    /// Records that `bytes` were transferred.
+    /// Counts `bytes` transferred in `direction` toward the client's bandwidth limit.
     fn consume(&self, direction: TrafficDirection, bytes: usize);
 }
 
-/// A leaky bucket for bandwidth, stored as the time at which the bucket is empty again.
+/// Tracks bandwidth usage with the leaky bucket algorithm. Transferred bytes fill the bucket, and
+/// it drains at the allowed rate. Only the time at which the bucket will be empty is stored.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BandwidthBucket(Option<Instant>);
 
@@ -65,14 +69,15 @@ impl BandwidthBucket {
         }
     }
 
-    /// Records that `bytes` were transferred at `now`.
+    /// Counts `bytes` transferred at `now` toward a bandwidth limit of `rate` bytes per second.
     pub fn consume(&mut self, bytes: usize, rate: u64, now: Instant) {
         if rate > 0 {
             self.0 = Some(self.0.unwrap_or(now).max(now) + transfer_time(bytes as u64, rate));
         }
     }
 
-    /// Returns `true` if more than half of the burst allowance is used.
+    /// Returns `true` if the client has used more than half of the bytes that it may transfer in
+    /// one burst.
     pub fn is_low(self, rate: u64, now: Instant) -> bool {
         rate > 0 && self.0.is_some_and(|until| until > now + BURST_WINDOW / 2)
     }
@@ -83,7 +88,8 @@ impl BandwidthBucket {
 }
 
 fn transfer_time(bytes: u64, rate: u64) -> Duration {
-    // Round up, so that the bytes are available after waiting for the returned time.
+    // Round the duration up. A caller that waits for the returned time must then be allowed to
+    // transfer all of `bytes`.
     Duration::from_nanos((u128::from(bytes) * 1_000_000_000).div_ceil(rate.into()) as u64)
 }
 
@@ -98,7 +104,7 @@ pub struct BandwidthLimiter<K> {
 }
 
 impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
-    /// Creates an empty limiter.
+    /// Creates a bandwidth limiter that has no recorded usage.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
         Self {
@@ -127,7 +133,8 @@ impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
         bucket[direction as usize].available(rate, now)
     }
 
-    /// Records that `key` transferred `bytes` at `now`.
+    /// Counts `bytes` transferred at `now` toward the bandwidth limit of `key`. `rate` is that
+    /// limit in bytes per second.
     pub fn consume(
         &self,
         key: &K,

@@ -1,8 +1,12 @@
-//! Per-address connection limit and usage tracking.
+//! Limits the number of connections from each client address, and tracks the resources that each
+//! address uses.
 //!
-//! An address may hold `free² / capacity + 1` connections, where `free` is the number of unused
-//! slots. One address can therefore take about 40% of an empty listener, and exhausting 50,000
-//! slots takes about 420 addresses. With a limit of `free`, 16 would be enough.
+//! An address may hold `free² / capacity + 1` connections. `capacity` is the listener's maximum
+//! number of connections, and `free` is the unused part of that maximum.
+//!
+//! One address can therefore take about 40% of an empty listener, and an attacker needs about 420
+//! addresses to use up 50,000 connections. If each address could hold `free` connections, 16
+//! addresses would be enough.
 
 use std::{
     collections::HashMap,
@@ -25,11 +29,13 @@ pub struct ClientAddr {
     network: IpAddr,
     /// Whether the operator has marked the address as shared by many users.
     is_shared: bool,
-    /// Whether the key stands for the clients that a proxy did not clearly identify.
+    /// Whether the request came through a proxy that did not clearly identify the client. All such
+    /// requests from one proxy share their limits.
     is_ambiguous: bool,
 }
 
-/// Multiplier for the limits of a shared address, such as a school or a mobile carrier's proxy.
+/// Factor by which per-address limits are raised for an IP address that many users share, such as
+/// the address of a school or of a mobile carrier's proxy.
 const SHARED_ADDRESS_FACTOR: u32 = 100;
 
 impl From<IpAddr> for ClientAddr {
@@ -46,33 +52,37 @@ impl From<IpAddr> for ClientAddr {
 }
 
 impl ClientAddr {
-    /// Returns a copy with the shared flag set to `is_shared`.
+    /// Returns a copy that records whether many users share this address. A shared address gets
+    /// higher limits.
     pub(crate) fn with_shared(self, is_shared: bool) -> Self {
         Self { is_shared, ..self }
     }
 
-    /// Returns a copy that is marked as standing for a proxy's unidentified clients, if
-    /// `is_ambiguous` is set.
+    /// Returns a copy that records whether the request came through a proxy that did not clearly
+    /// identify the client.
     pub(crate) fn with_ambiguous(self, is_ambiguous: bool) -> Self {
         Self { is_ambiguous, ..self }
     }
 
-    /// Returns the string that identifies this address in stored limits. Addresses are personal
-    /// data, so the caller must conceal it with a secret.
+    /// Returns the string under which this address's usage of limits is stored. The caller must
+    /// conceal the string with a secret, because IP addresses are personal data.
     ///
-    /// The string changes when the address is marked as shared, which resets its earlier usage.
+    /// The string changes when the operator marks the address as shared by many users. The usage of
+    /// the address then starts again from zero.
     pub fn limit_key(&self) -> String {
         let shared = if self.is_shared { " shared" } else { "" };
         let ambiguous = if self.is_ambiguous { " unclear" } else { "" };
         format!("{}{shared}{ambiguous}", self.network)
     }
 
-    /// Returns `count`, multiplied by 100 if the address is shared.
+    /// Returns the limit `count` adjusted for this address. The limit is multiplied by 100 if the
+    /// operator has marked the address as shared by many users.
     pub fn scale_limit(&self, count: u32) -> u32 {
         if self.is_shared { count.saturating_mul(SHARED_ADDRESS_FACTOR) } else { count }
     }
 
-    /// Returns the rate and burst, each multiplied by 100 if the address is shared.
+    /// Returns the rate limit adjusted for this address. The sustained rate and the burst size are
+    /// multiplied by 100 if the operator has marked the address as shared by many users.
     pub fn scale_rate(&self, Rate { per_second, burst }: Rate) -> Rate {
         Rate { per_second: self.scale_limit(per_second), burst: self.scale_limit(burst) }
     }
@@ -85,14 +95,17 @@ impl fmt::Debug for ClientAddr {
     }
 }
 
-/// Returns the connection limit for one address, given the `free` slots that remain after its next
-/// connection.
+/// Returns the maximum number of connections for one client address. `capacity` is the listener's
+/// total limit, and `free` is how much of it remains unused after the new connection.
 pub(crate) fn per_client_limit(free: usize, capacity: usize) -> usize {
     free.saturating_mul(free) / capacity + 1
 }
 
-/// Returns `true` if so few slots are free that long polls should be evicted. The margin is 2,
-/// because under [`per_client_limit`] one connection can use up two slots.
+/// Returns `true` if a connection limit is almost reached, so that long polls should be ended to
+/// make room.
+///
+/// The threshold includes a margin of 2. A new connection both raises an address's count and lowers
+/// its [`per_client_limit`], so it can reduce `free` by 2.
 pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
     free <= capacity / 32 + 2
 }
@@ -102,7 +115,7 @@ pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
 struct ClientUsage {
     connections: usize,
     memory_usage: Arc<AtomicUsize>,
-    /// Notified when the address is close to its connection limit.
+    /// Notified when this client address has almost reached its maximum number of connections.
     nearly_full: Arc<Notify>,
 }
 
@@ -111,8 +124,8 @@ struct ClientUsage {
 pub(crate) struct ConnectionLimiter(Mutex<HashMap<ClientAddr, ClientUsage>>);
 
 impl ConnectionLimiter {
-    /// Acquires a permit for a connection or a proxied request. Returns `None` if `client` already
-    /// holds `limit` permits.
+    /// Counts a connection or a proxied request toward the connection limit of `client`, until the
+    /// returned permit is dropped. Returns `None` if `client` already holds `limit` permits.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client: ClientAddr,
@@ -124,7 +137,8 @@ impl ConnectionLimiter {
             usage.nearly_full.notify_one();
         }
         if usage.connections >= limit {
-            // Remove the entry that was just created, because no permit will clean it up.
+            // If the client has no connections, its map entry was created just above. Remove the
+            // entry here, because normally only dropping a permit removes it.
             if usage.connections == 0 {
                 clients.remove(&client);
             }
@@ -135,7 +149,8 @@ impl ConnectionLimiter {
         Some(ConnectionPermit { limiter: Arc::clone(self), client, memory_usage })
     }
 
-    /// Returns the signal for when `client` nears its limit, or `None` if it has no connections.
+    /// Returns a `Notify` that fires when `client` has almost reached its connection limit. Returns
+    /// `None` if `client` has no connections.
     pub(crate) fn nearly_full(&self, client: ClientAddr) -> Option<Arc<Notify>> {
         self.0.lock().get(&client).map(|usage| Arc::clone(&usage.nearly_full))
     }

@@ -23,12 +23,14 @@ use tokio::{
 
 use crate::{ClientAddr, metrics::THROTTLED};
 
-/// A budget saves up unused time for this long, so that short bursts are not delayed.
+/// Period for which unused CPU time is saved for later use. The saved time lets short bursts of
+/// work run without delay.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
-/// Maximum cost of one poll. A longer poll means that the process was suspended, which is not the
-/// client's fault.
+/// Maximum CPU time charged for polling a future once. If a poll takes longer, the process was
+/// suspended, and the client should not be charged for that time.
 const MAX_POLL_COST: Duration = Duration::from_millis(200);
-/// Idle addresses are not removed from a table smaller than this, which takes about 150 KiB.
+/// Minimum size of the table of per-address CPU usage before idle addresses are removed from it. A
+/// table of this size uses about 150 KiB.
 const MIN_SWEEP_SIZE: usize = 1024;
 
 /// The CPU budget of one frontend. Clones share the budget. The default has no limit.
@@ -41,26 +43,29 @@ struct FrontendBudget {
     throttled: Counter,
 }
 
-/// CPU buckets of the addresses that have a task or recently used the CPU. The connection limits
-/// bound their number.
+/// The recent CPU usage of each client address that has a running task or recently had one. The
+/// connection limits keep the number of these addresses bounded.
 #[derive(Default)]
 struct ClientBuckets {
     buckets: HashMap<ClientAddr, Arc<Bucket>>,
-    /// The size at which idle addresses are next removed.
+    /// When `buckets` reaches this number of entries, the entries of idle addresses are removed.
     sweep_at: usize,
 }
 
-/// A leaky bucket of CPU time.
+/// Limits CPU usage with the leaky bucket algorithm. Used CPU time fills the bucket, and it drains
+/// at the allowed rate.
 struct Bucket {
-    /// The sustained rate, in threads.
+    /// The allowed average CPU usage, as a number of fully busy threads. For example, 0.5 is half
+    /// of one thread.
     threads: f64,
-    /// The time at which the bucket is empty again.
+    /// The time at which all CPU time charged so far will have drained from this leaky bucket.
     empty_at: Mutex<Instant>,
     /// FIFO queue of delayed tasks. Only the task at its head sleeps on a timer.
     queue: AsyncMutex<()>,
 }
 
-/// The frontend and per-address CPU buckets that a task is charged to.
+/// The two CPU limits that apply to a task: the limit of its frontend and the limit of its client
+/// address.
 struct Account {
     frontend: Arc<FrontendBudget>,
     client: Arc<Bucket>,
@@ -79,12 +84,12 @@ impl CpuBudget {
         Self(Some(Arc::new(FrontendBudget { bucket, clients: Mutex::default(), throttled })))
     }
 
-    /// Charges a task to this budget and to `client`, and pauses the task while either is over its
-    /// limit.
+    /// Wraps `task` so that its CPU time counts toward this budget and toward the CPU limit of
+    /// `client`. The task is paused while either limit is exceeded.
     ///
     /// The returned future must be polled whenever it is woken, for example by spawning it. Do not
-    /// await it inside another limited task, because it may hold a queue position that other tasks
-    /// wait for.
+    /// await it inside another CPU-limited task. It may be first in the queue of paused tasks, and
+    /// would then block the tasks behind it.
     pub fn limit(
         &self,
         client: ClientAddr,
@@ -108,9 +113,11 @@ impl CpuBudget {
         })
     }
 
-    /// Delays an HTTP request until the budget has recovered, then charges the request's handler.
+    /// Delays an HTTP request until the frontend and the client are within their CPU limits. Then
+    /// runs `handler` and counts its CPU time toward both limits.
     ///
-    /// Requests do not join the queue, because the HTTP server does not promise to poll a handler.
+    /// HTTP requests do not wait in the queue of paused tasks. The HTTP server may stop polling a
+    /// handler, which would block that queue.
     pub(crate) async fn limit_request<T>(
         &self,
         client: Option<ClientAddr>,
@@ -137,15 +144,16 @@ impl CpuBudget {
         let frontend = self.0.as_ref()?;
         let mut clients = frontend.clients.lock();
         if clients.buckets.len() >= clients.sweep_at {
-            // Keep buckets that are not yet empty, so that an address cannot reset its CPU usage by
-            // reconnecting.
+            // Remove idle addresses, but keep those with recent CPU usage. Otherwise a client could
+            // reset its CPU usage by reconnecting.
             let now = Instant::now();
             clients
                 .buckets
                 .retain(|_, bucket| Arc::strong_count(bucket) > 1 || *bucket.empty_at.lock() > now);
             clients.sweep_at = MIN_SWEEP_SIZE.max(2 * clients.buckets.len());
         }
-        // An address that the operator has marked as shared may use the frontend's whole share.
+        // A normal address may use half of the frontend's CPU limit. An address that the operator
+        // has marked as shared by many users may use all of it.
         let threads = frontend.bucket.threads * f64::from(client.scale_limit(1).min(2)) / 2.0;
         let bucket = clients.buckets.entry(client).or_insert_with(|| Bucket::new(threads).into());
         Some(Account { frontend: Arc::clone(frontend), client: Arc::clone(bucket) })
@@ -157,10 +165,11 @@ impl Account {
         self.client.delay().max(self.frontend.bucket.delay())
     }
 
-    /// Waits until the task may be polled once.
+    /// Waits until the CPU limits allow the task to be polled once.
     ///
-    /// Each address has at most one task in the frontend's queue, so addresses take turns however
-    /// many tasks they have.
+    /// The task waits first in the queue of its client address, then in the queue of the frontend.
+    /// Each address therefore has at most one task in the frontend's queue, and an address with
+    /// many tasks gets no advantage.
     async fn wait_in_queue(&self) -> [MutexGuard<'_, ()>; 2] {
         self.frontend.throttled.increment(1);
         [self.client.wait().await, self.frontend.bucket.wait().await]
@@ -186,14 +195,17 @@ impl Bucket {
         *empty_at = start.max(*empty_at) + cost.div_f64(self.threads);
     }
 
-    /// Returns the time until the bucket is within its limit.
+    /// Returns how long tasks must wait until the CPU usage is within the limit again.
     fn delay(&self) -> Duration {
         let limit = Instant::now() + BURST_WINDOW;
         self.empty_at.lock().saturating_duration_since(limit)
     }
 
-    /// Waits to reach the head of the queue, then sleeps for the bucket's current delay. CPU time
-    /// charged during the sleep delays the next task instead, so that no task starves.
+    /// Waits until this task is first in the queue of paused tasks, then sleeps until the CPU usage
+    /// is within the limit.
+    ///
+    /// CPU time that is charged during the sleep does not extend it, but delays the next task. This
+    /// ensures that every task eventually runs.
     async fn wait(&self) -> MutexGuard<'_, ()> {
         let head = self.queue.lock().await;
         let delay = self.delay();
@@ -215,7 +227,8 @@ mod tests {
 
     use super::*;
 
-    /// The length of one simulated poll. `advance` moves the paused clock while it is polled.
+    /// Simulated CPU time that polling a test task once takes. The task simulates this by calling
+    /// `advance` on Tokio's paused clock.
     const POLL: Duration = Duration::from_millis(5);
     const RUN: Duration = Duration::from_secs(60);
 
@@ -224,7 +237,8 @@ mod tests {
         IpAddr::from([10, 0, high, low]).into()
     }
 
-    /// Spawns tasks that never stop working, and returns a function for their percentage of `RUN`.
+    /// Spawns `tasks` CPU-limited tasks that are always busy. Returns a function that reports the
+    /// CPU time they have used, as a percentage of the test duration `RUN`.
     fn spawn_busy(
         budget: &CpuBudget,
         client: ClientAddr,
@@ -272,7 +286,8 @@ mod tests {
         for _ in 0..200 {
             budget.limit_request(Some(client(1)), advance(POLL)).await;
         }
-        // At a 10% share, 1 s of work takes 10 s, minus the burst allowance.
+        // One client may use half of the 20% limit. At 10%, 1 s of CPU time takes 10 s, minus the 1
+        // s that is allowed as a burst.
         assert!((8.5..9.5).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
     }
 

@@ -1,8 +1,9 @@
 //! The memory budget that all clients of a listener share.
 //!
-//! It covers requests that are still being processed and responses that have not been sent. A
-//! client address may not hold more memory than is still free. Heavy users are therefore rejected
-//! first, and a new client can always get about as much as each of them holds.
+//! The budget covers requests that are still being processed and responses that have not been sent.
+//! One client address may not hold more memory than the amount that is still free. The clients that
+//! use the most memory are therefore rejected first, and a new client can always get about as much
+//! memory as any of those clients.
 
 use std::sync::{
     Arc,
@@ -11,8 +12,9 @@ use std::sync::{
 
 use crate::metrics;
 
-/// Reservations are rounded down to a multiple of this size. Smaller amounts cost no more than the
-/// connection itself, so most requests and frames never touch the shared counter.
+/// Memory reservations are rounded down to a multiple of this size. A smaller amount needs no
+/// tracking, because it is no more than the memory of the connection itself. Most requests and
+/// frames therefore never update the shared usage counter.
 const GRANULARITY_BYTES: usize = 8 * 1024;
 
 /// The client's memory budget is exhausted.
@@ -32,8 +34,10 @@ impl MemoryPool {
         Arc::new(Self { max_bytes, used: AtomicUsize::new(0) })
     }
 
-    /// Returns a connection's budget. `client_usage` is shared by all connections of one address.
-    /// Without it, each reservation is limited on its own.
+    /// Returns the memory budget for one connection.
+    ///
+    /// `client_usage` counts the bytes held by all connections of the same client address. If it is
+    /// `None`, the per-client limit applies to each reservation separately.
     pub(crate) fn budget(self: &Arc<Self>, client_usage: Option<Arc<AtomicUsize>>) -> MemoryBudget {
         MemoryBudget { pool: Arc::clone(self), client_usage }
     }
@@ -53,7 +57,8 @@ impl MemoryBudget {
         MemoryPool::new(max_bytes).budget(None)
     }
 
-    /// Returns `true` if more than half of the pool is in use. Callers should then buffer less.
+    /// Returns `true` if clients use more than half of the listener's total memory budget. Callers
+    /// should then buffer less data.
     pub fn is_under_pressure(&self) -> bool {
         self.pool.used.load(Relaxed) > self.pool.max_bytes / 2
     }
@@ -132,7 +137,8 @@ impl MemoryReservation {
         self.try_resize(remaining).expect("shrinking a reservation always succeeds");
     }
 
-    /// Returns `true` if the reservation is too small to be counted.
+    /// Returns `true` if this reservation is below 8 KiB and therefore does not count toward the
+    /// memory budget.
     pub(crate) fn is_untracked(&self) -> bool {
         tracked_bytes(self.bytes) == 0
     }
@@ -166,7 +172,7 @@ mod tests {
         let pool = MemoryPool::new(64 * MIB);
         let mut hoarders: Vec<MemoryReservation> =
             (0..99).map(|_| pool.budget(None).reservation()).collect();
-        // Grow the reservations round-robin until none can grow further.
+        // Let 99 clients take turns reserving more memory, until the pool rejects all of them.
         while hoarders
             .iter_mut()
             .filter_map(|reservation| reservation.try_grow(GRANULARITY_BYTES).ok())

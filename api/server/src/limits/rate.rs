@@ -14,8 +14,9 @@ use tokio::time::Instant;
 
 /// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
 const STRIPES: usize = 16;
-/// Maximum keys per stripe. If a stripe is full of active keys, further keys are not limited. The
-/// limiter is meant to stop a few abusive clients.
+/// Maximum number of keys in one stripe (a separately locked part of the limiter's table). If a
+/// stripe is full of active keys, further keys are not rate limited. This is acceptable because the
+/// limiter is meant to stop only a few abusive clients.
 const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
 /// A rate limit with a sustained rate and a burst size.
@@ -36,7 +37,8 @@ impl From<ClientPolicy> for Rate {
 /// The result of a rate limit check for one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RateLimitStatus {
-    /// Requests left in the burst allowance.
+    /// Number of further requests that the client may send immediately without exceeding the rate
+    /// limit.
     remaining: u32,
     /// Time until the full burst allowance is restored.
     reset_after: Duration,
@@ -63,7 +65,8 @@ impl RateLimitStatus {
 pub struct LimitPolicy {
     /// Name of the policy in the header.
     pub name: &'static str,
-    /// Maximum count per window, or maximum concurrent count if there is no window.
+    /// Maximum number of uses, such as requests, within `window_secs`. If `window_secs` is `None`,
+    /// this is the maximum number of concurrent uses.
     pub quota: u32,
     /// Length of the window in seconds, or `None` for a concurrency limit.
     pub window_secs: Option<u32>,
@@ -100,7 +103,7 @@ pub struct RateLimiter<K> {
 }
 
 impl<K: Clone + Eq + Hash> RateLimiter<K> {
-    /// Creates an empty limiter.
+    /// Creates a rate limiter that has no recorded requests.
     #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
         Self {
@@ -109,12 +112,14 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         }
     }
 
-    /// Takes one request from the allowance of `key`, if the rate permits it.
+    /// Checks whether `key` may make one more request under `rate`, and counts the request if it is
+    /// allowed.
     pub fn acquire(&self, key: &K, rate: Rate, now: Instant) -> RateLimitStatus {
         self.acquire_many(key, 1, rate, now)
     }
 
-    /// Returns `true` if [`RateLimiter::acquire_many`] would succeed, without using any allowance.
+    /// Returns `true` if [`RateLimiter::acquire_many`] would allow `count` requests for `key`. Does
+    /// not count the requests.
     pub fn would_allow(&self, key: &K, count: u32, rate: Rate, now: Instant) -> bool {
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let stripe = self.stripes[self.hasher.hash_one(key) as usize % STRIPES].lock();
@@ -122,13 +127,14 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         used + interval * count <= interval * rate.burst
     }
 
-    /// Takes `count` requests from the allowance of `key`, either all or none.
+    /// Checks whether `key` may make `count` more requests under `rate`. Counts all of them if they
+    /// are allowed, and none of them otherwise.
     pub fn acquire_many(&self, key: &K, count: u32, rate: Rate, now: Instant) -> RateLimitStatus {
         self.update(key, count, rate, now, false)
     }
 
-    /// Charges for work that is already done, even beyond the allowance. Later requests are
-    /// rejected until the debt is paid off.
+    /// Counts `count` requests for `key` even if they exceed the rate limit. Use this for work that
+    /// is already done. Later requests are rejected until `key` is within the limit again.
     pub fn overdraw(&self, key: &K, count: u32, rate: Rate, now: Instant) {
         self.update(key, count, rate, now, true);
     }
@@ -141,7 +147,8 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         now: Instant,
         overdraw: bool,
     ) -> RateLimitStatus {
-        // The time that one request takes from the allowance.
+        // Usage is measured in time. Each request uses `interval`, the average time between
+        // requests at the allowed rate.
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let capacity = interval * rate.burst;
         let stripe = self.hasher.hash_one(key) as usize % STRIPES;

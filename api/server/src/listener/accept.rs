@@ -40,10 +40,11 @@ use crate::{
 /// Initial backoff after `accept` fails for lack of file descriptors or memory.
 const INITIAL_ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum concurrent connections above the limit. They only get a 503 response or a health probe
-/// result.
+/// Maximum number of extra connections that are accepted when the listener has reached its
+/// connection limit. These connections get only a 503 response or the result of a health probe.
 ///
-/// A new one evicts the oldest, so idle connections cannot block probes.
+/// A new extra connection closes the oldest one, so that idle connections cannot block health
+/// probes.
 pub(crate) const MAX_OVERFLOW_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection that is over the connection limit.
 const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,7 +80,8 @@ impl AcceptLoop {
         let mut backoff = INITIAL_ACCEPT_BACKOFF;
         loop {
             let accepted = tokio::select! {
-                // Check for shutdown first, so that a busy listener cannot delay it.
+                // Check for shutdown before accepting, so that a steady stream of new connections
+                // cannot delay the shutdown.
                 biased;
                 () = self.shared.shutdown.cancelled() => break,
                 accepted = self.socket.accept() => accepted,
@@ -96,8 +98,9 @@ impl AcceptLoop {
                         continue;
                     }
                     counter!(CONNECTIONS_REJECTED).increment(1);
-                    // Without an HTTP handler, no error can be sent, so the connection is simply
-                    // closed.
+                    // The connection limit is reached. A listener that serves HTTP keeps the
+                    // connection briefly to send an error response. Any other listener closes the
+                    // connection immediately.
                     if self.overflow_shared.handler.is_some() {
                         let admission = AdmissionPermit::overflow(overflow.acquire().await);
                         let overflow_shared = Arc::clone(&self.overflow_shared);
@@ -156,10 +159,12 @@ impl AcceptLoop {
     }
 }
 
-/// A small pool of slots for connections that are over the limit.
+/// Limits the number of extra connections that are briefly accepted when the listener has reached
+/// its connection limit.
 struct OverflowPool {
     permits: Arc<Semaphore>,
-    /// Evicts the oldest overflow connection when notified.
+    /// When notified, closes the oldest of the connections that exceed the listener's connection
+    /// limit.
     evict_oldest: Notify,
 }
 
@@ -173,7 +178,8 @@ impl Default for OverflowPool {
 }
 
 impl OverflowPool {
-    /// Acquires a slot, evicting the oldest overflow connection if the pool is full.
+    /// Acquires a permit for one more connection above the listener's connection limit. If no
+    /// permit is free, closes the oldest such connection first.
     async fn acquire(&self) -> OwnedSemaphorePermit {
         let permits = Arc::clone(&self.permits);
         if permits.available_permits() == 0 {
@@ -187,7 +193,9 @@ impl OverflowPool {
         task: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         tokio::select! {
-            biased; // A finished task must not consume an eviction.
+            // Poll the task first, so that a finished connection does not take a signal that is
+            // meant to close an open connection.
+            biased;
             result = task => result,
             () = self.evict_oldest.notified() => Ok(()),
             () = sleep(OVERFLOW_TIMEOUT) => Ok(()),

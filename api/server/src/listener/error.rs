@@ -1,4 +1,4 @@
-//! Errors that occur while the listeners start.
+//! Errors that can occur while the server opens its listening ports.
 
 use std::net::SocketAddr;
 

@@ -28,11 +28,12 @@ use crate::{
 pub(crate) type QuicHandler =
     Arc<dyn Fn(QuicConnection, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Size of a connection's receive window and of its send window. Frontends cannot track this
-/// memory, so both windows are reserved in full for each connection.
+/// Size of each of the two QUIC flow control windows (send and receive) of a connection. Frontends
+/// cannot measure how much of this memory is in use, so each connection reserves both windows in
+/// full from the memory budget.
 const WINDOW_BYTES: u32 = 64 * 1024;
-/// Maximum concurrent streams per connection. The small per-stream state of a frontend is not
-/// counted.
+/// Maximum concurrent streams per QUIC connection. This also bounds the small amount of memory that
+/// a frontend uses per stream, which is not charged to the memory budget.
 const MAX_STREAMS: u32 = 16;
 /// Keep-alive interval for idle connections. It is half of the idle timeout and below the NAT
 /// timeout of home routers.
@@ -72,7 +73,8 @@ pub(crate) struct QuicListener {
     drain_timeout: Duration,
 }
 
-/// State shared by all connections of a QUIC listener.
+/// The limits, protocol handlers and shutdown signals that all connections of a QUIC listener
+/// share.
 struct Shared {
     state: Arc<ListenerState>,
     handlers: Vec<(&'static str, QuicHandler)>,
@@ -121,7 +123,8 @@ impl QuicListener {
     /// Connections that remain after the drain timeout are aborted.
     pub(crate) async fn stopped(self) {
         self.shutdown.cancelled().await;
-        // Refuse new connections immediately.
+        // Removing the server configuration makes the endpoint refuse new QUIC connections
+        // immediately.
         self.endpoint.set_server_config(None);
         wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
         self.endpoint.close(VarInt::from_u32(0), b"node is shutting down");
@@ -151,7 +154,8 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
     while let Some(incoming) = endpoint.accept().await {
         // Validate the source address before counting it, because UDP addresses can be spoofed.
         if !incoming.remote_address_validated() {
-            // `retry` fails only for an address that is already validated.
+            // Send a QUIC Retry packet to validate the client's address. The result is ignored,
+            // because `retry` fails only if the address is already validated.
             drop(incoming.retry());
             continue;
         }
@@ -177,7 +181,8 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
     }
 }
 
-/// Acquires a connection slot and reserves memory for the flow control windows.
+/// Counts a new QUIC connection toward the connection limits, and reserves memory for its flow
+/// control windows. Returns `None` if the address is banned or a limit is reached.
 fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, MemoryReservation)> {
     if state.is_banned(address) {
         return None;
@@ -197,7 +202,8 @@ async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &
         handshake.and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
     let alpn = handshake.and_then(|data| data.protocol);
     let handler = shared.handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn.as_deref());
-    // rustls has already rejected clients that offer no supported protocol.
+    // A handler should always be found, because rustls has already rejected clients that offer no
+    // supported ALPN protocol.
     let Some((_, serve)) = handler else { return };
     let peer_certs = connection.peer_identity();
     let peer_certs = peer_certs

@@ -47,16 +47,16 @@ use crate::{
     metrics::PANICS,
 };
 
-/// Header count limit for hyper. It is above the configured limit, so that clients get a full
-/// problem document.
+/// Maximum number of request headers that hyper accepts. It is higher than the server's own limit,
+/// so that the server rejects the request first and can send an error with a JSON body.
 const HYPER_MAX_HEADERS: usize = 128;
 /// Maximum time to keep reading a rejected upload, so that the client receives the response instead
 /// of a TCP reset.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum idle time while reading the rest of a rejected upload.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum bytes of a rejected upload to discard. This is twice the 100 MB that a user might
-/// plausibly try.
+/// Maximum bytes to read and discard after an upload has been rejected. A user might plausibly try
+/// to upload 100 MB, and this limit is twice that size.
 const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
 
 /// State shared by all connections of a TCP listener.
@@ -149,7 +149,8 @@ async fn handle_request(
     let (head, body) = response.into_parts();
     response = match body.with_reservation(reservation) {
         Ok(body) => HttpResponse::from_parts(head, body),
-        // A retry is safe, because only read requests have responses this large.
+        // There is not enough memory to send the response, so send an overload error instead. The
+        // client can safely retry, because only read-only requests have responses this large.
         Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
     };
     let is_closing = response.headers().get(header::CONNECTION).is_some();
@@ -214,12 +215,13 @@ pub(crate) fn serve(
     }
 }
 
-/// Creates the final stage for a connection that a frontend serves directly.
+/// Wraps `task`, in which a frontend serves the connection itself, as the last step of the
+/// connection's task. A drain waits for `task`, and a forced shutdown aborts it.
 fn frontend_stage(task: BoxFuture<'static, ()>, shared: &Shared) -> Stage {
     Stage::last(until_killed(task, shared.kill.clone(), shared.drain.track_connection()))
 }
 
-/// Runs `task` until it finishes or `kill` is canceled.
+/// Runs a connection's `task` until it finishes or the `kill` token is canceled.
 async fn until_killed(
     mut task: BoxFuture<'static, ()>,
     kill: CancellationToken,
@@ -290,7 +292,8 @@ async fn serve_http(
         (Some(Err(error)), None) if is_memory_exhausted(&error) => {
             reject_incomplete_head(stream, handler.reject(codes::OVERLOADED.into())).await
         }
-        // hyper has already sent a 400 or 431 response. Linger so that the client can read it.
+        // The request could not be parsed, and hyper has already sent a 400 or 431 response. Keep
+        // the connection open briefly, so that the client can read that response.
         (Some(Err(error)), None) if error.is_parse() => NextStage::Linger(stream),
         _ => NextStage::Close,
     }
@@ -347,6 +350,7 @@ async fn linger(mut stream: impl AsyncRead + Unpin) {
             }
         }
     };
-    // After the timeout, close the connection even if the client is still sending.
+    // Discard the client's remaining data for at most `LINGER_TIMEOUT`. Then close the connection,
+    // even if the client is still sending.
     let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

@@ -11,16 +11,19 @@ use std::{
 
 use futures_util::future::BoxFuture;
 
-/// A future that runs one stage of a connection, followed by all later stages.
+/// A future that runs one stage of serving a connection, such as the TLS handshake or HTTP. When
+/// the stage finishes, the future continues with the next stage.
 pub(crate) struct Stage(BoxFuture<'static, Option<Stage>>);
 
 impl Stage {
-    /// Creates a stage from a future that returns the next stage, if any.
+    /// Creates one stage of serving a connection. `future` returns the stage to run next, or `None`
+    /// if the connection is finished.
     pub(crate) fn new(future: impl Future<Output = Option<Self>> + Send + 'static) -> Self {
         Self(Box::pin(future))
     }
 
-    /// Creates a final stage.
+    /// Creates the last stage of serving a connection. The connection's task ends when `future`
+    /// completes.
     pub(crate) fn last(future: impl Future<Output = ()> + Send + 'static) -> Self {
         Self::new(async move {
             future.await;

@@ -68,8 +68,8 @@ impl ListenerHandle {
         let listen_error = |source| ServerStartError::Listen { address, source };
         let socket = accept::bind(address).map_err(listen_error)?;
         let local_addr = socket.local_addr().map_err(listen_error)?;
-        // Over the connection limit, HTTP clients get an error response. Other protocols are simply
-        // closed.
+        // When the connection limit is reached, HTTP clients get an error response. Connections for
+        // all other protocols get this handler, which just closes them.
         let close: StreamHandler = Arc::new(|_, _| Box::pin(async {}));
         let closing_handlers =
             handlers.stream_handlers.iter().map(|(name, _)| (*name, Arc::clone(&close))).collect();
@@ -106,7 +106,8 @@ impl ListenerHandle {
         Ok(Self { local_addr, connections, kill, shutdown, tls, protocols, drain_timeout })
     }
 
-    /// Returns the number of tasks: one per connection, plus the accept loop while it runs.
+    /// Returns the number of running tasks of this listener: one per connection, plus one while the
+    /// listener accepts connections.
     pub(crate) fn task_count(&self) -> usize {
         self.connections.len()
     }
@@ -129,7 +130,8 @@ impl ListenerHandle {
     }
 }
 
-/// Waits for all connections to finish. After `grace_period`, cancels `kill` to abort the rest.
+/// Waits for all connection tasks to finish. If some are still running after `grace_period`,
+/// cancels the `kill` token to abort them.
 pub(crate) async fn wait_for_connections(
     connections: &TaskTracker,
     kill: &CancellationToken,

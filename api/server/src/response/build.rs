@@ -25,7 +25,8 @@ pub fn sse_response(
 ) -> HttpResponse {
     let mut response = bytes_response(StatusCode::OK, "text/event-stream", Bytes::new());
     *response.body_mut() = ResponseBody::from_stream(events);
-    // Without this header, nginx buffers several kilobytes before forwarding events.
+    // Disable response buffering in nginx. Otherwise, an nginx proxy collects several kilobytes of
+    // events before it forwards them.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }

@@ -108,7 +108,8 @@ impl From<&RelayError> for ProblemCode {
             RelayError::Overloaded => codes::OVERLOADED,
             RelayError::NoSpace => codes::NO_SPACE,
             RelayError::Storage => codes::STORAGE_FAILED,
-            // Treat any other error like a lost quorum, where the outcome is unknown.
+            // Report all other relay errors as "unavailable". This tells the client that the
+            // request may or may not have taken effect.
             _ => codes::UNAVAILABLE,
         }
     }
@@ -119,7 +120,8 @@ impl From<BlobError> for Problem {
         match error {
             BlobError::NoSpace => codes::NO_SPACE.into(),
             BlobError::Gone => codes::NOT_FOUND.into(),
-            // A retry by the client writes the blob again.
+            // Report all other errors from the storage of files and large messages as
+            // "unavailable". When the client retries, the data is written again.
             _ => codes::UNAVAILABLE.into(),
         }
     }
@@ -130,7 +132,8 @@ impl From<EntityError> for Problem {
         match error {
             EntityError::Overloaded => codes::OVERLOADED.into(),
             EntityError::Unavailable => codes::UNAVAILABLE.into(),
-            // Frontends check the entity limits beforehand, so any other error is a bug.
+            // Frontends check the limits on entities (groups of replicated rows) before they use
+            // them, so any other error is a bug.
             error => {
                 tracing::error!(%error, "invalid entity operation, this is a bug");
                 codes::INTERNAL.into()

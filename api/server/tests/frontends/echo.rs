@@ -1,6 +1,7 @@
 //! A minimal frontend for tests.
 //!
-//! It echoes data over HTTP, WebSocket, TCP, TLS and QUIC, and counts the echoes in an entity.
+//! It echoes data over HTTP, WebSocket, TCP, TLS and QUIC, and stores the number of echoes in the
+//! cluster.
 
 use std::{
     net::SocketAddr,
@@ -24,7 +25,8 @@ use tokio::{
     time::Instant,
 };
 
-/// The echo frontend, with the address and security settings of its dedicated listener.
+/// A test frontend that echoes what it receives. The fields are the address and the TLS settings of
+/// its own listener.
 pub(crate) struct EchoFrontend(pub(crate) SocketAddr, pub(crate) Security);
 
 impl Frontend for EchoFrontend {
@@ -127,7 +129,8 @@ enum EchoMessage {
 }
 
 impl EchoProtocol {
-    /// Starts counting a message, and pauses input until it has been echoed.
+    /// Starts incrementing the stored echo counter for `message`. Pauses WebSocket input until the
+    /// counter is updated and the message has been echoed.
     fn count(&mut self, message: EchoMessage) -> Flow {
         let state = Arc::clone(&self.state);
         self.pending = Some(Box::pin(async move {

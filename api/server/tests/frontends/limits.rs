@@ -107,7 +107,8 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
     let node = TestNode::start();
     let connection = node.connect_quic("echo").await.unwrap();
     let sent = Arc::new(AtomicUsize::new(0));
-    // The frontend reads only the first stream, which stays empty.
+    // The echo frontend reads only the first stream of a connection. Leave that stream empty, so
+    // that the data on the other streams is never read.
     let _first = connection.open_bi().await.unwrap();
     for _ in 0..4 {
         let (mut stream, _) = connection.open_bi().await.unwrap();

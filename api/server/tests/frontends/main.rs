@@ -243,7 +243,8 @@ async fn open_quic_connection_does_not_block_shutdown() {
         ListenerLimits { drain_timeout: Duration::from_millis(100), ..ListenerLimits::default() };
     let node = TestNode::with_limits(limits);
     let connection = node.connect_quic("patient").await.unwrap();
-    // Wait until the frontend is serving the connection.
+    // The frontend opens a stream when it starts to serve the connection. Wait for that stream
+    // before shutting down.
     connection.accept_bi().await.unwrap();
     drop(node.stop);
     with_timeout(node.server.stopped()).await;

@@ -37,7 +37,7 @@ pub enum DecodeEvent<'a> {
 pub enum Flow {
     /// Continue with the next event.
     Continue,
-    /// Stop after this event. The caller feeds the remaining input later.
+    /// Stop decoding after this event. The caller passes the remaining input to the decoder later.
     Pause,
 }
 
@@ -155,7 +155,8 @@ impl Decoder {
         };
         self.header_len = 0;
         self.validate_header(&header)?;
-        // Count only the header bytes that came from this input, not those buffered earlier.
+        // Return only the number of bytes taken from `input`. The first `buffered` bytes of the
+        // frame header came from an earlier call.
         Ok((length - buffered, Some(header)))
     }
 
@@ -539,7 +540,8 @@ mod tests {
         for _ in 0..20_000 {
             let length = (next() % 200) as usize;
             let mut bytes: Vec<u8> = (0..length).map(|_| next() as u8).collect();
-            // Give half of the inputs a plausible header, so that payload decoding is tested too.
+            // Give half of the random inputs a valid WebSocket frame header, so that the test also
+            // reaches the code that decodes payloads.
             if length > 6 && next() % 2 == 0 {
                 bytes[0] = FIN | (next() % 3) as u8;
                 bytes[1] = 0x80 | (next() % 126) as u8;

@@ -1,6 +1,8 @@
-//! An established connection to a peer, with its lanes, pending calls and I/O tasks.
+//! An established QUIC connection to a peer (a link), with its streams, its calls that wait for a
+//! response, and its I/O tasks.
 //!
-//! The peer's actor owns the link and shares it with senders.
+//! The task that manages the peer's connections owns the link, and shares it with code that sends
+//! to the peer.
 
 mod pending_calls;
 pub(crate) mod reader;
@@ -30,14 +32,16 @@ use pending_calls::{PendingCalls, Reply};
 use reader::InboundContext;
 use writer::{LaneQueue, PushError};
 
-/// Number of lanes on a control connection: one urgent lane plus the shared lanes.
+/// Number of lanes (long-lived QUIC streams) on the main connection to a peer: one for
+/// `Lane::Urgent`, plus those for `Lane::Shared`.
 const CONTROL_LANES: usize = 1 + SHARED_LANES as usize;
 
-/// Number of lanes on a bulk connection. Responses have their own lane, so they do not queue behind
-/// megabytes of requests.
+/// Number of lanes (long-lived QUIC streams) on the connection for large transfers. One carries
+/// requests and the other carries responses, so that responses do not wait behind megabytes of
+/// requests.
 const BULK_LANES: usize = 2;
 
-/// Returns the number of lanes on a connection of the given kind.
+/// Returns the number of lanes (long-lived QUIC streams) on a connection of the given kind.
 pub(super) fn lane_count(kind: LinkKind) -> usize {
     match kind {
         LinkKind::Control => CONTROL_LANES,
@@ -45,7 +49,8 @@ pub(super) fn lane_count(kind: LinkKind) -> usize {
     }
 }
 
-/// Returns the kind of connection that carries `lane`, and the lane's index on it.
+/// Returns which of the two connections to a peer carries `lane`, and the index of the lane's QUIC
+/// stream in that connection.
 pub(super) fn locate_lane(lane: Lane) -> (LinkKind, usize) {
     match lane {
         Lane::Bulk => (LinkKind::Bulk, 0),
@@ -53,7 +58,8 @@ pub(super) fn locate_lane(lane: Lane) -> (LinkKind, usize) {
     }
 }
 
-/// Returns the lane at `index` on a connection of the given kind.
+/// Returns the `Lane` that the QUIC stream with this `index` carries on a connection of the given
+/// kind.
 pub(super) fn lane_at(kind: LinkKind, index: usize) -> Lane {
     match kind {
         LinkKind::Control => Lane::from_number(index as u8),
@@ -61,7 +67,8 @@ pub(super) fn lane_at(kind: LinkKind, index: usize) -> Lane {
     }
 }
 
-/// Returns the index of the lane that carries responses to requests on lane `index`.
+/// Returns the index of the QUIC stream that carries the responses to requests received on stream
+/// `index`.
 fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
     match kind {
         LinkKind::Control => index,
@@ -69,28 +76,31 @@ fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
     }
 }
 
-/// An authenticated connection with all lanes open.
+/// A connection to a peer that has completed the handshake. The peer is authenticated, and all QUIC
+/// streams are open.
 pub(super) struct Established {
     pub(super) connection: Connection,
     pub(super) kind: LinkKind,
     pub(super) streams: Vec<(SendStream, RecvStream)>,
     pub(super) info: PeerInfo,
-    /// The source of the tripwire. Only control connections have one.
+    /// How to obtain the tripwire (the TCP connection for crash detection). `None` for the bulk
+    /// connection, which has no tripwire.
     pub(super) tripwire_source: Option<TripwireSource>,
 }
 
-/// Determines which side connects the tripwire.
+/// Determines which of the two nodes opens the tripwire (the TCP connection for crash detection).
 pub(super) enum TripwireSource {
-    /// The peer connects the tripwire to this node.
+    /// The peer opens the TCP connection, and this node waits for it.
     Accept(TokenRegistration),
-    /// This node connects the tripwire. Includes the first stream if it connected during the
-    /// handshake.
+    /// This node opens the TCP connection to the given address and authenticates with the token.
+    /// The last field holds the connection if it was already opened during the QUIC handshake.
     Dial(SocketAddr, Token, Option<TcpStream>),
 }
 
 /// An established QUIC connection to a peer.
 pub(super) struct Link {
-    /// Unique id that distinguishes connections to the same peer.
+    /// Unique id of this connection, which distinguishes it from earlier and later connections to
+    /// the same peer.
     pub(super) id: u64,
     pub(super) peer: NodeId,
     pub(super) kind: LinkKind,
@@ -104,7 +114,7 @@ pub(super) struct Link {
     metrics: Arc<Metrics>,
 }
 
-/// Size limits for a lane's send queue.
+/// Size limits for the send queue of one lane (a QUIC stream to a peer).
 #[derive(Clone, Copy)]
 pub(super) struct LaneLimits {
     pub(super) max_frames: usize,
@@ -147,17 +157,18 @@ impl Link {
         self.closed.cancel();
     }
 
-    /// Returns the send queues in lane index order.
+    /// Returns the send queues of this connection's lanes (QUIC streams), ordered by stream index.
     pub(super) fn lanes(&self) -> &[LaneQueue] {
         &self.lanes
     }
 
-    /// Returns the send queue for responses to requests on lane `index`.
+    /// Returns the send queue for the responses to requests that were received on the QUIC stream
+    /// with this `index`.
     pub(super) fn reply_lane(&self, index: usize) -> &LaneQueue {
         &self.lanes[reply_lane_index(self.kind, index)]
     }
 
-    /// Queues a notification on the lane at `index`.
+    /// Queues a one-way notification for the peer on the QUIC stream with this `index`.
     pub(super) fn notify(&self, index: usize, payload: Bytes) -> Result<(), NotifyError> {
         let header = FrameHeader { kind: FrameKind::Notification, id: 0, deadline_ms: 0 };
         self.lanes[index].push(header, payload, &self.metrics).map_err(|error| match error {
@@ -166,7 +177,8 @@ impl Link {
         })
     }
 
-    /// Queues a request on the lane at `index` and returns a future for the response.
+    /// Queues a request for the peer on the QUIC stream with this `index`, and returns a future for
+    /// the response.
     pub(super) fn call(
         self: Arc<Self>,
         index: usize,
@@ -199,8 +211,8 @@ impl Link {
         }))
     }
 
-    /// Runs the connection's readers and writers until it closes. All of its tasks have finished
-    /// when this returns.
+    /// Runs the tasks that read and write this connection's streams, until the connection closes.
+    /// All of these tasks have finished when this function returns.
     pub(super) async fn run(
         self: &Arc<Self>,
         streams: Vec<(SendStream, RecvStream)>,
@@ -217,7 +229,8 @@ impl Link {
         tasks.spawn(Arc::clone(self).write_lanes(send_streams));
         let link = Arc::clone(self);
         tasks.spawn(async move {
-            // All lanes are already open, so any further stream is a protocol violation.
+            // The handshake has already opened all streams that the protocol allows, so any further
+            // stream is a protocol violation.
             match link.connection.accept_bi().await {
                 Ok(_) => Some(CloseCode::TooManyStreams),
                 Err(_) => None,
@@ -225,7 +238,8 @@ impl Link {
         });
         let code = match tasks.join_next().await {
             Some(Ok(code)) => code,
-            // A lane task panicked, so the connection must close.
+            // A task that reads or writes the connection's streams panicked, so the connection must
+            // close.
             Some(Err(_)) | None => Some(CloseCode::Internal),
         };
         if let Some(code) = code {
@@ -251,7 +265,8 @@ impl Link {
         );
     }
 
-    /// Runs the writers of all lanes until one of them stops.
+    /// Writes the queued frames to all QUIC streams of this connection, until writing to one of the
+    /// streams stops.
     async fn write_lanes(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
         let lanes = self.lanes.iter().zip(streams);
         let mut writers: FuturesUnordered<_> =

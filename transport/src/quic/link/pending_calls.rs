@@ -29,8 +29,9 @@ struct State {
 }
 
 impl PendingCalls {
-    /// Allocates a request id and a receiver for the reply. The receiver fails if the connection
-    /// closes. Returns `None` if it is already closed.
+    /// Registers a new call, and returns its request id and a channel receiver for the peer's
+    /// reply. The receiver fails if the connection closes. Returns `None` if the connection is
+    /// already closed.
     pub(crate) fn register(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -47,7 +48,7 @@ impl PendingCalls {
     pub(crate) fn complete(&self, id: u64, reply: Reply) {
         let caller = self.state.lock().calls.remove(&id);
         if let Some(caller) = caller {
-            // The caller may have just dropped its receiver.
+            // Ignore a send error, because the caller may have just stopped waiting for the reply.
             let _ = caller.send(reply);
         }
     }

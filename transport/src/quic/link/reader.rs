@@ -1,7 +1,7 @@
-//! The receiving side of a lane.
+//! The receiving side of a lane (a long-lived QUIC stream between two nodes).
 //!
-//! Decodes frames, passes calls and notifications to the handler, and delivers replies to callers.
-//! A handler panic affects only the frame that caused it.
+//! Decodes frames, passes requests and notifications to the node's handler, and delivers replies to
+//! the waiting callers. If the handler panics, only the frame that caused the panic is affected.
 
 use std::{
     any::Any,
@@ -29,13 +29,14 @@ use crate::{
     network::{BoxFuture, Handler, Lane},
 };
 
-/// Maximum chunks per QUIC read. 32 is about one batch of received packets.
+/// Maximum number of data chunks to take from a QUIC stream in one read. 32 is about the number of
+/// packets that are received in one batch.
 const READ_BATCH_CHUNKS: usize = 32;
 
 /// A handler's response future, with panics caught.
 type ResponseFuture = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
 
-/// The state needed to serve a peer's requests.
+/// The handler, concurrency limit and metrics that are used to serve requests from one peer.
 pub(crate) struct InboundContext {
     pub(crate) handler: Arc<dyn Handler>,
     /// Limits the concurrent calls served for this peer across all of its connections.
@@ -43,8 +44,8 @@ pub(crate) struct InboundContext {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-/// Reads the lane at `index` until the connection closes. Returns a close code if the peer violated
-/// the protocol.
+/// Reads and dispatches frames from the QUIC stream with this `index` until the connection closes.
+/// Returns a close code if the peer violated the protocol.
 pub(crate) async fn read_loop(
     link: &Arc<Link>,
     index: usize,
@@ -97,8 +98,8 @@ async fn dispatch_frame(
             let reply = match frame.payload.first() {
                 Some(&REJECT_DECLINED) => Reply::Declined,
                 Some(&REJECT_BUSY) => Reply::Busy,
-                // Treat an unknown reason from a newer version as a failure with an unknown
-                // outcome.
+                // A newer release may send a rejection reason that this release does not know.
+                // Treat it as a failure in which the peer may have processed the request.
                 _ => Reply::Failed,
             };
             link.pending.complete(frame.header.id, reply);
@@ -107,8 +108,9 @@ async fn dispatch_frame(
     }
 }
 
-/// Starts a call on the reader's task, so that calls on a lane start in order. A call that does not
-/// complete immediately continues in its own task.
+/// Serves a request from the peer. The handler starts on the task that reads the stream, so
+/// requests on one stream start in order. If the handler does not complete immediately, it
+/// continues in its own task.
 async fn serve_call(
     link: &Arc<Link>,
     index: usize,
@@ -119,7 +121,8 @@ async fn serve_call(
     let FrameHeader { id, deadline_ms, .. } = frame.header;
     let Ok(permit) = Arc::clone(&context.call_permits).try_acquire_owned() else {
         let (header, payload) = rejection_frame(id, REJECT_BUSY);
-        // If the reply queue is also full, the caller will time out.
+        // The peer has too many calls in flight, so send a "busy" rejection. If the send queue is
+        // full too, the rejection is dropped and the peer's call times out.
         let _ = link.reply_lane(index).push(header, payload, &context.metrics);
         return;
     };
@@ -144,7 +147,8 @@ async fn serve_call(
         }
         return;
     }
-    // Hold a weak reference, so that a slow call does not keep a closed connection's socket open.
+    // Keep only a weak reference to the connection. Otherwise a slow handler would keep the socket
+    // open after the connection has closed.
     let (link, metrics) = (Arc::downgrade(link), Arc::clone(&context.metrics));
     metrics.served_calls.increment(1.0);
     tokio::spawn(async move {
@@ -167,8 +171,8 @@ async fn complete_call(
     send_reply(&link, index, reply_frame(id, response, metrics), deadline, metrics).await;
 }
 
-/// Queues a reply as soon as the lane has space. Sends a failure instead if too many replies are
-/// already waiting.
+/// Queues the reply to a peer's request as soon as the send queue has space. If too many large
+/// replies are already waiting for space, sends a failure frame instead.
 async fn send_reply(
     link: &Link,
     index: usize,

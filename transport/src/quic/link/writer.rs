@@ -1,7 +1,8 @@
-//! The sending side of a lane: a bounded queue and its writer.
+//! The sending side of a lane (a long-lived QUIC stream between two nodes): a bounded queue of
+//! frames, and the loop that writes them.
 //!
-//! Senders append to the queue and return immediately. The writer passes everything queued to QUIC
-//! in one call, so that frames share packets and system calls.
+//! Senders append to the queue and return immediately. The loop passes all queued frames to QUIC in
+//! one call, so that the frames share packets and system calls.
 
 use std::{
     mem,
@@ -27,17 +28,19 @@ use crate::{
 /// copying. Copying 4 KiB costs about as much as an extra QUIC chunk.
 const MAX_COPY_BYTES: usize = 4 * 1024;
 
-/// Growth step of the shared buffer. 16 KiB holds a few hundred small frames.
+/// Number of bytes to allocate at a time for the buffer into which small outgoing frames are
+/// copied. 16 KiB holds a few hundred small frames.
 const TAIL_RESERVE_BYTES: usize = 16 * 1024;
 
-/// The reason that a frame was not queued. `Full` returns the payload.
+/// The reason that a frame could not be added to a send queue. The `Full` variant gives the payload
+/// back to the caller.
 #[derive(Debug)]
 pub(crate) enum PushError {
     Full(Bytes),
     Closed,
 }
 
-/// The bounded send queue of one lane.
+/// The bounded queue of frames that wait to be sent on one lane (a QUIC stream to a peer).
 pub(crate) struct LaneQueue {
     lane: Lane,
     max_frames: usize,
@@ -45,7 +48,7 @@ pub(crate) struct LaneQueue {
     state: Mutex<State>,
     not_empty: Notify,
     drained: Notify,
-    /// Total size of the large frames that are waiting for queue space.
+    /// Total size of the large frames whose senders are waiting because this send queue is full.
     blocked_bytes: AtomicUsize,
 }
 
@@ -109,11 +112,12 @@ impl LaneQueue {
         Ok(())
     }
 
-    /// Queues a frame, waiting for space until `deadline`. The frame is dropped at the deadline.
+    /// Adds a frame to the send queue, waiting for space if the queue is full. If there is still no
+    /// space at `deadline`, the frame is dropped.
     ///
-    /// Returns `false` without waiting if a full queue's worth of large frames is already waiting.
-    /// This avoids holding thousands of large responses that cannot be sent in time. Small frames
-    /// may always wait.
+    /// For a large frame, returns `false` immediately if the waiting large frames would together
+    /// exceed the queue's byte limit. This avoids keeping thousands of large responses in memory
+    /// that cannot be sent in time. Small frames may always wait.
     pub(crate) async fn push_until(
         &self,
         header: FrameHeader,
@@ -186,7 +190,8 @@ impl LaneQueue {
     }
 }
 
-/// Subtracts a waiting frame's size from the blocked byte count when dropped.
+/// Tracks a frame that waits for space in a send queue. When dropped, subtracts the frame's size
+/// from `LaneQueue::blocked_bytes`.
 struct BlockedBytesGuard<'a>(&'a AtomicUsize, usize);
 
 impl Drop for BlockedBytesGuard<'_> {
@@ -195,8 +200,8 @@ impl Drop for BlockedBytesGuard<'_> {
     }
 }
 
-/// Writes a lane until its queue or connection closes. All writers of a connection run in one task,
-/// so that frames from different lanes share packets.
+/// Writes the frames from `queue` to a QUIC stream until the queue or the connection closes. The
+/// write loops of all streams of a connection run in one task, so that their frames share packets.
 pub(crate) async fn write_loop(
     queue: &LaneQueue,
     mut stream: SendStream,

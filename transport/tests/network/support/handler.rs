@@ -21,11 +21,12 @@ pub enum Observed {
     Dropped(Bytes),
 }
 
-/// Echoes requests, with special behavior for these payload prefixes:
+/// A handler for tests that responds with the request's own payload. It behaves differently if the
+/// payload starts with one of these words:
 ///
-/// - `wait`: responds when the test releases the call.
+/// - `wait`: responds only after the test calls `release`.
 /// - `refuse`: declines the call.
-/// - `huge`: returns an oversized response.
+/// - `huge`: returns a response that exceeds the frame size limit.
 /// - `panic`: panics.
 pub struct TestHandler {
     observed: mpsc::UnboundedSender<Observed>,
@@ -44,7 +45,8 @@ impl TestHandler {
     }
 
     fn record(&self, observed: Observed) {
-        // The receiver is dropped when the test finishes.
+        // Ignore a send error, because the test drops the receiving end of the channel when it
+        // finishes.
         let _ = self.observed.send(observed);
     }
 }

@@ -40,8 +40,8 @@ pub trait Harness {
     /// Creates a harness whose nodes serve at most `max_calls_per_peer` concurrent calls per peer.
     fn new(max_calls_per_peer: usize) -> Self;
 
-    /// Creates a network for node `id` that is not serving yet. An id may be reused after its
-    /// network has stopped.
+    /// Creates a network for node `id`, without calling `Network::serve` on it. A node id may be
+    /// reused after its previous network has stopped.
     fn network(&mut self, id: NodeId) -> Arc<dyn Network> {
         let capabilities = test_capabilities();
         self.network_with(id, capabilities)
@@ -76,7 +76,8 @@ pub trait Harness {
     }
 }
 
-/// Returns this release's capabilities with a new boot id and feature bits `0b101`.
+/// Returns this release's capabilities for a test node, with the feature bits `0b101`. Each call
+/// uses a new boot id, so peers see each result as a different process.
 pub fn test_capabilities() -> Capabilities {
     static NEXT_BOOT_ID: AtomicU64 = AtomicU64::new(1);
     Capabilities::new(NEXT_BOOT_ID.fetch_add(1, Ordering::Relaxed), 5)
@@ -99,7 +100,8 @@ pub struct QuicHarness {
 }
 
 impl QuicHarness {
-    /// Binds a QUIC network with the given incarnation, limits and capabilities.
+    /// Binds a QUIC network for node `id` with the given limits and capabilities. `incarnation` is
+    /// the counter that increases when a node's disk is replaced.
     pub fn bind_with(
         &mut self,
         id: NodeId,
@@ -121,7 +123,8 @@ impl QuicHarness {
             };
             match QuicNetwork::bind(config) {
                 Ok(network) => break network,
-                // The sockets of the node's previous network close shortly after its shutdown.
+                // The node's previous network may still hold the port, because its sockets close
+                // shortly after its shutdown. Retry until the port is free.
                 Err(BindError::Socket { source, .. })
                     if source.kind() == ErrorKind::AddrInUse && Instant::now() < deadline =>
                 {

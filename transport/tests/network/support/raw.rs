@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{TEST_TIMEOUT, harness::CLUSTER};
 
-/// Number of lanes on a control connection.
+/// Number of lanes (long-lived QUIC streams) on the main connection between two nodes.
 pub const CONTROL_LANES: u8 = 9;
 
 /// The fields of a hand-built handshake frame.
@@ -117,7 +117,8 @@ impl RawPeer {
         recv
     }
 
-    /// Performs a valid handshake and opens the lanes.
+    /// Performs a valid handshake as `node`, then opens and returns all QUIC streams that the
+    /// connection requires.
     pub async fn establish(&self, node: u16) -> Vec<(SendStream, RecvStream)> {
         let mut server_hello = self.send_hello(&RawHello::new(node).encode()).await;
         let mut bytes = [0; 60];
