@@ -99,10 +99,11 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns `true` if Cargo sets this variable to describe the current package.
+/// Returns `true` if Cargo sets this environment variable to describe the current package.
 ///
-/// Some build scripts depend on these variables. If a nested build inherited them, Cargo would
-/// rebuild `ring` and all its dependents, and again on the developer's next build.
+/// A nested `cargo build` must not inherit these variables, because some build scripts depend on
+/// them. Cargo would rebuild `ring` and every crate that uses it. The developer's next build would
+/// then rebuild them again.
 fn is_cargo_package_var(variable: &OsStr) -> bool {
     let name = variable.to_string_lossy();
     name == "OUT_DIR"
@@ -153,8 +154,8 @@ mod tests {
         assert!(target_directory(&directory).is_some(), "{}", directory.display());
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(target_directory(dir.path()), None);
-        // Without a source tree, the binary in the directory is used, and a missing one is an
-        // error.
+        // If there is no source tree to build from, `find_or_build` returns the existing binary in
+        // the directory. It fails if that binary is missing.
         let missing_manifest = dir.path().join("Cargo.toml");
         let error = find_or_build(dir.path(), &missing_manifest).unwrap_err();
         assert!(error.to_string().contains("--bin"), "{error}");

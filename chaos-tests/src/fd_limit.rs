@@ -9,7 +9,8 @@ const RESERVED_FDS: u64 = 1_000;
 /// Raises the soft file descriptor limit to the hard limit. New child processes inherit it.
 pub fn raise_to_max() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // A failure is ignored here because `check_capacity` reports a limit that is too low.
+    // Ignore a failure to raise the file descriptor limit. `check_capacity` later reports a limit
+    // that is too low.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 pub use crate::faults::Fault;
 
-/// The process number of the nemesis, which injects faults and operates the cluster.
+/// The client number under which the history records injected faults and operator actions.
 pub(crate) const NEMESIS_PROCESS: u32 = 0;
 
 /// Identifies a mailbox of the workload.
@@ -30,7 +30,8 @@ pub struct MailboxNumber(pub u32);
 #[serde(transparent)]
 pub struct MessageNumber(pub u64);
 
-/// Identifies a read, which is one WebSocket connection or one REST receive. Unique within a run.
+/// Identifies one session of reading a mailbox: one WebSocket connection or one REST receive
+/// request. Unique within a test run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReadId(pub u64);
@@ -66,10 +67,10 @@ pub enum Operation {
     Read {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// The id of the read.
+        /// The id of this session of reading the mailbox.
         read_id: ReadId,
     },
-    /// A recipient received a message (always *ok*).
+    /// A recipient received a message. This event is always recorded as successful.
     Deliver {
         /// The mailbox that the message was read from.
         mailbox: MailboxNumber,
@@ -79,9 +80,11 @@ pub enum Operation {
         priority: u8,
         /// The sequence number that the relay reported.
         seq: u64,
-        /// The message, or `None` if its id does not belong to this run.
+        /// The number of the received message, or `None` if this test run did not generate the
+        /// message's id.
         message: Option<MessageNumber>,
-        /// Whether the content and sender match the message that was sent.
+        /// Whether the received message has the same content and sender as the message that was
+        /// sent.
         integrity: Integrity,
     },
     /// The relay reported a range of sequence numbers that it will never deliver (always *ok*).
@@ -94,7 +97,7 @@ pub enum Operation {
         priority: u8,
         /// The first skipped sequence number.
         from: u64,
-        /// The last skipped sequence number.
+        /// The last sequence number in the range that the relay will never deliver.
         to: u64,
     },
     /// A recipient acknowledged messages. *Ok* means that the relay confirmed the request.
@@ -108,11 +111,11 @@ pub enum Operation {
     FinalRead {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// The number of messages that were still pending.
+        /// The number of unacknowledged messages that were still in the mailbox.
         pending: u64,
     },
-    /// The nemesis injected a fault. The result is *installed* (ok), *skipped* (fail) or
-    /// *indeterminate* (unknown).
+    /// The test injected a fault. The fault took effect (`Ok`), could not be injected on this
+    /// machine (`Fail`), or may have taken effect (`Unknown`).
     Fault {
         /// The injected fault.
         #[serde(flatten)]
@@ -120,31 +123,34 @@ pub enum Operation {
         /// The affected nodes and their roles at the time.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         targets: Vec<NodeRoles>,
-        /// The evidence that the fault was installed, or the reason that it was skipped or is
-        /// indeterminate.
+        /// The evidence that the fault took effect. For any other outcome, the reason why the fault
+        /// was skipped or could not be confirmed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// A client wrote a live stream frame to its socket (always *ok*).
+    /// A client wrote a frame of a live audio stream to its socket. This event is always recorded
+    /// as successful.
     SendLive {
         /// The recipient's mailbox.
         mailbox: MailboxNumber,
         /// The frame number. Unique within a run, and increasing for each sender.
         frame: MessageNumber,
     },
-    /// A client received a live stream frame (always *ok*).
+    /// A client received a frame of a live audio stream. This event is always recorded as
+    /// successful.
     ReceiveLive {
         /// The recipient's mailbox.
         mailbox: MailboxNumber,
         /// The frame number, or `None` if the frame does not belong to this run.
         frame: Option<MessageNumber>,
-        /// Whether the frame matches the one that was sent.
+        /// Whether the received audio frame has the same data and sender as the frame that was
+        /// sent.
         integrity: Integrity,
     },
-    /// A client registered a device. *Ok* means that the relay issued an API key, which must then
-    /// work.
+    /// A client registered a device. Success means that the relay issued an API key. Every node
+    /// must accept the key from then on.
     Register {
-        /// The device number. Unique within a run.
+        /// The number that identifies the registered device within the test run.
         device: u32,
         /// The node that received the request.
         node: u16,
@@ -152,33 +158,36 @@ pub enum Operation {
     /// A client used a registered device's API key. The node accepted it (ok), rejected it (fail)
     /// or did not respond (unknown).
     Authenticate {
-        /// The device number.
+        /// The number that identifies the registered device within the test run.
         device: u32,
         /// The node that received the request.
         node: u16,
     },
-    /// An operator created an invitation. Each invitation is an entity that notifies the invitation
-    /// list when it is created and when it expires.
+    /// An operator created an invitation through the admin API. Each invitation is a separate
+    /// replicated record (an entity). It sends a message to the list of invitations when it is
+    /// created and when it expires.
     Invite {
-        /// The invitation number. Unique within a run.
+        /// The number that identifies the invitation within the test run.
         invitation: u32,
         /// Whether the invitation is still valid when the run ends.
         outlives_run: bool,
     },
-    /// The final read of the invitation list, after the cluster has settled (always *ok*).
+    /// The test read the list of invitations for the last time, after the cluster had recovered
+    /// from all faults. This event is always recorded as successful.
     ListInvitations {
         /// The listed invitations, including any duplicates.
         invitations: Vec<u32>,
     },
-    /// An account spent message credits. Each credit goes to a separate entity, which later refunds
-    /// it.
+    /// A web user's account spent message credits, one credit per message. Each message goes to a
+    /// different unknown radio, so each credit must be refunded later.
     Spend {
-        /// The account number. Unique within a run.
+        /// The number that identifies the web user's account within the test run.
         account: u32,
-        /// The number of credits spent.
+        /// The number of message credits that the account spent. Each message costs one credit.
         units: u32,
     },
-    /// The final balance of an account, after the cluster has settled (always *ok*).
+    /// The test read the final message credits of an account, after the cluster had recovered from
+    /// all faults. This event is always recorded as successful.
     Balance(Balance),
     /// A node reported the groups for which it acts as leader (always *ok*).
     Leadership {
@@ -189,18 +198,19 @@ pub enum Operation {
         /// The groups that the node leads, as `(group, term)` pairs.
         groups: Vec<(u32, u64)>,
     },
-    /// A node reported the cluster's health (always *ok*).
+    /// A node reported whether the cluster is healthy. This event is always recorded as successful.
     Health {
         /// The node that responded.
         node: u16,
-        /// The time at which the request was sent, on the same clock as `at`.
+        /// The time at which the status request was sent, measured from the start of the test run.
         requested_at: Duration,
         /// Whether the status was `healthy`.
         is_healthy: bool,
         /// The distinct sets of voters among all groups.
         voters: Vec<Vec<u16>>,
     },
-    /// The state of a replica after all replicas have caught up (always *ok*).
+    /// The test read a replica's state after all replicas had applied the whole Raft log. This
+    /// event is always recorded as successful.
     Replica {
         /// The node that hosts the replica.
         node: u16,
@@ -210,10 +220,11 @@ pub enum Operation {
         applied_index: u64,
         /// The digest of the replica's devices and mailboxes.
         digest: String,
-        /// The number of blobs that the replica references.
+        /// The number of blobs (large data stored outside the Raft log) that the replica refers to.
         #[serde(default)]
         blobs: u64,
-        /// The number of referenced blobs that are missing or incomplete on the node's disk.
+        /// The number of blobs (large data stored outside the Raft log) that the replica refers to,
+        /// but that are missing or incomplete on the node's disk.
         #[serde(default)]
         missing_blobs: u64,
     },
@@ -249,14 +260,15 @@ pub enum Operation {
     },
 }
 
-/// The message credits of an account in the bank workload.
+/// The message credits of a web user's account, in the test that spends credits and expects
+/// refunds. Sending one message costs one credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Balance {
-    /// The account number.
+    /// The number that identifies the web user's account within the test run.
     pub account: u32,
-    /// The number of credits that the account started with.
+    /// The number of message credits that the account started with.
     pub initial: u64,
-    /// The number of credits that the account has now.
+    /// The number of message credits that the account has now.
     pub remaining: u64,
     /// The number of credits that the account has spent.
     pub debited: u64,
@@ -265,40 +277,40 @@ pub struct Balance {
 }
 
 impl Balance {
-    /// Returns `true` if every spent credit was refunded exactly once.
+    /// Returns `true` if every message credit that the account spent was refunded exactly once.
     pub fn is_settled(&self) -> bool {
         self.remaining == self.initial && self.refunded == self.debited
     }
 }
 
-/// Whether a delivered message matches the message that was sent.
+/// Whether a delivered message has the same content and sender as the message that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Integrity {
-    /// The content and the sender match.
+    /// The delivered message has the same content and sender as the message that was sent.
     Intact,
-    /// The content or the sender differs.
+    /// The delivered message has a different content or sender than the message that was sent.
     Corrupt,
 }
 
-/// A node affected by a fault, and its Raft roles at that time.
+/// A node affected by a fault, with the number of Raft groups that it led and hosted at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRoles {
     /// The affected node.
     pub node: u16,
     /// The number of groups that the node led.
     pub leader_count: u32,
-    /// The number of replicas that the node hosted.
+    /// The number of Raft replicas that the node hosted when the fault was injected.
     pub replica_count: u32,
 }
 
-/// The point in a run at which resource usage was sampled.
+/// The moment in a test run at which a node's resource usage was measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SamplePoint {
-    /// Before the first fault.
+    /// The resource usage was measured before the first fault.
     Baseline,
-    /// At the end of the run, after the cluster has settled.
+    /// The resource usage was measured at the end of the test run, after the cluster had recovered.
     Final,
 }
 
@@ -307,7 +319,8 @@ pub enum SamplePoint {
 pub struct Event {
     /// Monotonic time since the start of the run.
     pub at: Duration,
-    /// The client that performed the operation. Process 0 is the nemesis.
+    /// The number of the test client that performed the operation. Number 0 stands for the fault
+    /// injector.
     pub process: u32,
     /// Whether the event is the operation's invocation or its completion.
     pub phase: Phase,
@@ -353,7 +366,8 @@ impl History {
 /// from exhausting the machine's memory.
 const MAX_EVENTS: usize = 16_000_000;
 
-/// Records a history during a run. Clones append to the same history.
+/// Records the events of a test run in a history. All clones of a recorder append to the same
+/// history.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     started_at: Instant,

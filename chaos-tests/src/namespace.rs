@@ -33,15 +33,15 @@ pub fn enter() -> Result<()> {
     enter_with_args(NET_UNSHARE_ARGS)
 }
 
-/// Re-executes the program in private mount and network namespaces. Otherwise behaves like
-/// [`enter`].
+/// Re-executes the program in a private mount namespace and a private network namespace. Like
+/// [`enter`], it returns successfully only if the process is already inside.
 ///
 /// # Errors
 /// Returns an error if the process is not root or the namespaces cannot be set up.
 pub fn enter_with_mounts() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
-        "mounting requires root privileges: run this command as root"
+        "creating a mount namespace requires root privileges: run this command as root"
     );
     enter_with_args(MOUNT_UNSHARE_ARGS)
 }

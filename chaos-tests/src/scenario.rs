@@ -27,7 +27,7 @@ pub struct Scenario {
     pub recorder: Recorder,
     /// The clients that send and receive messages.
     pub workload: Workload,
-    /// The fault injector.
+    /// Injects faults into the cluster under test.
     pub nemesis: Nemesis,
 }
 

@@ -36,14 +36,14 @@ pub(crate) fn polyline(
     );
 }
 
-/// The horizontal alignment of a text relative to its position.
+/// The horizontal alignment of an SVG text label relative to its x coordinate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Anchor {
-    /// The text starts at the position.
+    /// The text label starts at its x coordinate.
     Start,
-    /// The text is centered on the position.
+    /// The text label is centered on its x coordinate.
     Middle,
-    /// The text ends at the position.
+    /// The text label ends at its x coordinate.
     End,
 }
 

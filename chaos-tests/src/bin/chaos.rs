@@ -25,9 +25,11 @@ use tokio_util::sync::CancellationToken;
 
 /// The exit status when the program itself fails, as opposed to an invalid or unknown verdict.
 const EXIT_FAILURE: u8 = 3;
-/// The environment variable that selects which injected bug a node enables.
+/// The environment variable that makes a node enable one deliberate bug, to test that the checkers
+/// detect it.
 const INJECTED_BUG_ENV: &str = "HELIOGRAPH_MUTANT";
-/// The bugs that are compiled into a node built with the `injected-bugs` feature.
+/// The names of the deliberate bugs in a node built with the `injected-bugs` feature. The checkers
+/// must detect each of them.
 const INJECTED_BUGS: [&str; 3] = ["ack-before-sync", "no-fence", "acknowledgements-not-replicated"];
 
 /// Inject faults into a cluster under load and check its safety and availability.
@@ -110,7 +112,8 @@ struct CommonArgs {
     /// random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Duration of fault injection in minutes. Every step of the profile runs at least once
+    /// Duration of fault injection in minutes. The run is extended if needed, so that every fault
+    /// in the profile is injected at least once
     #[arg(long)]
     minutes: Option<f64>,
     /// Number of nodes (3 or 5)
@@ -163,7 +166,8 @@ fn build_runtime() -> Result<tokio::runtime::Runtime> {
     runtime.context("cannot start the Tokio runtime")
 }
 
-/// Enters a private network namespace, or warns that partitions will be skipped.
+/// Enters a private network namespace. If that is disabled or fails, warns that the test will skip
+/// network partition faults.
 fn enter_namespace(common: &CommonArgs) {
     if common.no_namespace {
         eprintln!("Running without a private network namespace. Partitions will be skipped.");

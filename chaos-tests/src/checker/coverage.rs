@@ -1,4 +1,5 @@
-//! Checks that the required faults were injected. A run without them proves nothing.
+//! Checks that a test run injected all faults that its profile requires. Without those faults, a
+//! successful run says nothing about fault tolerance.
 
 use super::{
     Expectation, RequiredFault,
@@ -6,8 +7,9 @@ use super::{
 };
 use crate::history::{History, Operation, Phase};
 
-/// Checks that each required fault was installed, and that faults affected both a leader and a
-/// follower. A shortfall is reported as a coverage gap, not as an anomaly. Counts installed faults.
+/// Checks that each required fault took effect, and that faults affected both a leader and a
+/// follower. A missing fault makes the result inconclusive, not invalid. The result counts the
+/// faults that took effect.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
     let mut result = CheckResult::new("coverage");
     let mut installed: Vec<(&str, &Vec<_>)> = Vec::new();

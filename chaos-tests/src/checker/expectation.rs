@@ -5,12 +5,12 @@ use std::time::Duration;
 /// The default allowance for a node's memory growth as its caches fill, in bytes.
 pub const DEFAULT_MEMORY_SLACK: u64 = 96 << 20;
 
-/// A kind of fault that must be installed for the run to pass.
+/// A kind of fault that must take effect for a test run to pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequiredFault {
     /// The kind of fault, as returned by [`crate::faults::Fault::kind`].
     pub kind: String,
-    /// The minimum number of times that the fault must be installed.
+    /// The minimum number of times that the fault must take effect during the test run.
     pub min_count: u32,
 }
 
@@ -23,13 +23,13 @@ pub struct Expectation {
     pub window: Duration,
     /// The longest downtime allowed for any mailbox.
     pub max_downtime: Duration,
-    /// The memory that a node may use at the end of a run in addition to twice its baseline, in
-    /// bytes.
+    /// The extra memory in bytes that a node may use at the end of a test run. The limit is this
+    /// value plus twice the memory used before the first fault.
     pub memory_slack: u64,
-    /// Whether every check must have examined something. Set for full runs, but not for focused
-    /// tests.
+    /// Whether a test run is inconclusive if any check found no events to examine. It is `true` for
+    /// runs of a full fault profile, and `false` for tests of a single scenario.
     pub require_all_checks: bool,
-    /// The faults that must be installed, and how often.
+    /// The faults that must take effect during the test run, each with a minimum count.
     pub required_faults: Vec<RequiredFault>,
 }
 

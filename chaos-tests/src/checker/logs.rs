@@ -3,8 +3,8 @@
 use super::verdict::{Anomaly, CheckResult};
 use crate::history::{History, Operation};
 
-/// Checks that no node logged an error or a panic that the profile does not expect. Counts scanned
-/// log lines.
+/// Checks that every error or panic in the nodes' logs is one that the fault profile expects. The
+/// result counts the scanned log lines.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("logs");
     for event in &history.events {

@@ -51,8 +51,9 @@ pub fn has_anomaly_so_far(history: &History) -> bool {
     recovery.anomaly_count > 0 || has_permanent_anomaly(history)
 }
 
-/// Returns `true` if the history of an unfinished run contains a safety anomaly that later events
-/// cannot resolve. Ignores failed recoveries, which a slow machine can also cause.
+/// Returns `true` if an unfinished test run has already violated a safety guarantee, whatever
+/// happens later. A node that failed to recover does not count, because a slow machine can also
+/// cause that.
 pub fn has_permanent_anomaly(history: &History) -> bool {
     let adjusted = &restore_window::mark_indeterminate(history);
     let checks = [
@@ -74,7 +75,8 @@ pub fn has_permanent_anomaly(history: &History) -> bool {
 /// included if they had something to examine or if `expectation` requires all checks.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
-    // A restore may lose writes made after its backup started, so treat those as indeterminate.
+    // Restoring a backup may lose the writes made after the backup started. Treat the outcome of
+    // those writes as unknown.
     let adjusted = &restore_window::mark_indeterminate(history);
     let mut checks = vec![
         safety::total_queue::check(adjusted),

@@ -6,7 +6,8 @@ use super::{
 };
 use crate::history::{History, Operation, SamplePoint};
 
-/// The factor by which memory may grow over the baseline, because allocators retain freed memory.
+/// The factor by which a node's memory use may grow after the first fault. Some growth is normal,
+/// because allocators keep freed memory.
 const MEMORY_GROWTH_FACTOR: u64 = 2;
 /// The allowed increase in file descriptors, for new log segments and short-lived connections.
 const FD_SLACK: u64 = 64;
@@ -30,9 +31,10 @@ pub struct ResourceUsage {
 pub struct UsageLimits(ResourceUsage);
 
 impl UsageLimits {
-    /// Derives limits from the highest usage of each resource on any node before the first fault.
-    /// `memory_slack` allows for caches that fill over time (see [`Expectation::memory_slack`]).
-    /// Returns `None` if `baseline` is empty.
+    /// Computes resource limits from the highest usage on any node before the first fault.
+    ///
+    /// `memory_slack` is extra memory for caches that fill over time (see
+    /// [`Expectation::memory_slack`]). Returns `None` if `baseline` is empty.
     pub fn from_baseline(baseline: &[ResourceUsage], memory_slack: u64) -> Option<Self> {
         let max_of = |field: fn(&ResourceUsage) -> u64| baseline.iter().map(field).max();
         Some(Self(ResourceUsage {
@@ -42,7 +44,7 @@ impl UsageLimits {
         }))
     }
 
-    /// Returns `true` if `usage` is within all limits.
+    /// Returns `true` if `usage` is within the limits on memory, file descriptors and threads.
     pub fn allows(&self, usage: ResourceUsage) -> bool {
         self.exceeded(usage).next().is_none()
     }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use crate::history::{Fault, History, Operation, Phase};
 
-/// Returns the history with the outcome of every write between a backup and its restore set to
-/// unknown.
+/// Returns the history with some outcomes changed to unknown: those of all writes between the start
+/// of a backup and the restore of that backup.
 pub(super) fn mark_indeterminate(history: &History) -> Cow<'_, History> {
     let (mut backup_start, mut windows) = (None, Vec::new());
     for (index, event) in history.events.iter().enumerate() {
@@ -50,10 +50,12 @@ mod tests {
         test_histories::{A, HistoryBuilder},
     };
 
-    /// Returns the anomalies in a history with a backup and a restore. Messages 10 and 11 are sent
-    /// before the backup, 12 between backup and restore, and 13 afterward. `before` lists the
-    /// messages acknowledged before the restore, and `after` the `(seq, message)` deliveries that
-    /// follow it.
+    /// Builds a history with a backup and a restore, and returns the violations that the checkers
+    /// find.
+    ///
+    /// Messages 10 and 11 are sent before the backup. Message 12 is sent between backup and
+    /// restore, and message 13 after the restore. `before` lists the messages acknowledged before
+    /// the restore. `after` lists the deliveries after the restore, as `(seq, message)`.
     fn anomalies_after_restore(before: &[u64], after: &[(u64, u64)]) -> Vec<Anomaly> {
         let mut builder = HistoryBuilder::default();
         builder
@@ -80,8 +82,8 @@ mod tests {
     fn restore_may_undo_only_writes_after_backup() {
         const NEW_EPOCH: u64 = 1 << 32;
         assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (NEW_EPOCH + 3, 13)]), []);
-        // Messages acknowledged after the backup are redelivered, as is a message that its sender
-        // retries.
+        // The checkers must allow a second delivery after a restore in two cases: the message was
+        // acknowledged after the backup, or its sender sent it again.
         assert_eq!(
             anomalies_after_restore(
                 &[10, 11, 12],

@@ -10,7 +10,8 @@ use crate::history::{Balance, Fault, MailboxNumber, MessageNumber};
 /// short list is enough to show the pattern.
 const MAX_RECORDED_ANOMALIES: usize = 20;
 
-/// A violation of one of the cluster's guarantees.
+/// A violation of one of the cluster's guarantees, such as a lost message, that a checker found in
+/// a test run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -61,7 +62,7 @@ pub enum Anomaly {
         /// The corrupted message.
         message: MessageNumber,
     },
-    /// A message was stored twice, under two different sequence numbers.
+    /// The relay stored one message twice, under two different sequence numbers.
     StoredTwice {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -102,7 +103,8 @@ pub enum Anomaly {
         /// The sequence number that was delivered.
         seq: u64,
     },
-    /// A message has a lower sequence number than one that was accepted before it was sent.
+    /// Message B was sent after the relay had accepted message A, but B has the lower sequence
+    /// number.
     AcceptedOutOfOrder {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -110,7 +112,8 @@ pub enum Anomaly {
         message: MessageNumber,
         /// The sequence number of the later message.
         seq: u64,
-        /// The sequence number of a message that was accepted before the later one was sent.
+        /// The sequence number of the earlier message. The relay accepted that message before the
+        /// later message was sent.
         accepted_before: u64,
     },
     /// Messages were still pending after the recipient had acknowledged everything.
@@ -150,29 +153,29 @@ pub enum Anomaly {
         /// The node that rejected the key.
         node: u16,
     },
-    /// An invitation appears in the list the wrong number of times. A message between shards was
-    /// lost, duplicated or delivered too late.
+    /// An invitation appears in the admin API's list of invitations the wrong number of times. This
+    /// means that a message between shards was lost, duplicated or delivered too late.
     InvitationMismatch {
-        /// The invitation number.
+        /// The number that identifies the invitation within the test run.
         invitation: u32,
         /// The number of times that the invitation is listed.
         count: usize,
     },
-    /// An account's debits and refunds do not add up, so a transfer between entities was lost or
-    /// duplicated.
+    /// The message credits that an account spent do not match its refunds. This means that a
+    /// transfer of credits inside the cluster was lost or duplicated.
     BalanceMismatch {
         /// The account's final balance.
         #[serde(flatten)]
         balance: Balance,
-        /// The minimum and maximum number of credits that the account spent according to the
-        /// history.
+        /// The minimum and maximum number of message credits that the account can have spent. They
+        /// differ if the outcome of a request is unknown.
         spent: (u64, u64),
     },
     /// A node still acted as leader well after another node had led in a newer term.
     StaleLeader {
         /// The affected Raft group.
         group: u32,
-        /// The stale leader.
+        /// The id of the node that still acted as leader in an old term.
         node: u16,
         /// The stale leader's term.
         term: u64,
@@ -185,7 +188,7 @@ pub enum Anomaly {
         node: u16,
         /// The time at which the status was requested.
         requested_at: Duration,
-        /// The node whose loss would have stopped the group.
+        /// The id of the node whose loss would have left a Raft group without a quorum.
         critical: u16,
     },
     /// Two replicas of the same group have different state.
@@ -195,7 +198,8 @@ pub enum Anomaly {
         /// The nodes that host the two replicas.
         nodes: [u16; 2],
     },
-    /// Blobs that a replica references are missing or incomplete on its node's disk.
+    /// A replica refers to blobs (large data stored outside the Raft log) that are missing or
+    /// incomplete on the node's disk.
     BlobsMissing {
         /// The affected Raft group.
         group: u32,
@@ -211,7 +215,8 @@ pub enum Anomaly {
         /// The log line.
         line: String,
     },
-    /// A node's resource usage exceeded its limit after the cluster had settled.
+    /// A node still used too much memory, or too many file descriptors or threads, after the
+    /// cluster had recovered from all faults.
     ResourceLeak {
         /// The affected node.
         node: u16,
@@ -231,20 +236,21 @@ pub enum Anomaly {
     },
 }
 
-/// A reason why a check is inconclusive.
+/// A reason why a test run has too little evidence for a check to pass, such as a required fault
+/// that never took effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum CoverageGap {
-    /// The history contained nothing for the check to examine.
+    /// The test run recorded no events of the kind that this check examines.
     NoObservations,
-    /// A fault was installed less often than the profile requires.
+    /// A fault took effect less often than the fault profile requires.
     NotInstalled {
         /// The kind of fault.
         fault: String,
         /// The number of times that the profile requires the fault.
         required: u32,
-        /// The number of times that the fault was installed.
+        /// The number of times that the fault took effect.
         installed: u32,
         /// The reason why the first unsuccessful injection failed.
         reason: Option<String>,
@@ -295,11 +301,13 @@ impl fmt::Display for Validity {
 pub struct CheckResult {
     /// The name of the check, as shown in reports.
     pub name: &'static str,
-    /// The number of items that were checked. The check does not pass if this is 0.
+    /// The number of things that the check examined, such as messages or log lines. The check does
+    /// not pass if this is 0.
     pub checked_count: u64,
     /// The total number of anomalies found.
     pub anomaly_count: u64,
-    /// The number of tolerated occurrences, such as redeliveries or expected log errors.
+    /// The number of unusual but allowed events that the check saw, such as redelivered messages or
+    /// expected log errors.
     pub repeat_count: u64,
     /// The first anomalies found, up to a limit of 20.
     pub anomalies: Vec<Anomaly>,
@@ -361,7 +369,7 @@ pub struct Downtime {
     pub worst_mailbox: Duration,
     /// The mailbox with the longest downtime.
     pub mailbox: MailboxNumber,
-    /// Whether a quorum was available, so that the downtime limit applied.
+    /// Whether a majority of the nodes was available. The downtime limit applies only in that case.
     pub quorum_available: bool,
 }
 
@@ -400,7 +408,8 @@ impl Verdict {
         self.validity() == Validity::Valid
     }
 
-    /// Returns `true` if a check found an anomaly that a slow machine cannot explain.
+    /// Returns `true` if a safety check found a violation. Availability, log and resource checks
+    /// are ignored, because a slow machine can make them fail.
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
         failed.any(|check| !["liveness", "completion", "logs", "resources"].contains(&check.name))

@@ -29,8 +29,8 @@ pub(super) const PORT_COUNT: u16 = 4;
 /// loopback.
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// TOML values that lift the `[limits]` on new devices and single addresses. In tests, all clients
-/// are new and share one address.
+/// TOML values for the `[limits]` section that disable the limits on new devices and on each IP
+/// address. Tests need this, because all their clients are new and share one address.
 ///
 /// The generated configuration uses the key names of release 0.2. Upgrade scenarios give the same
 /// file to a 0.2 binary, which rejects newer names.

@@ -50,8 +50,8 @@ const MAX_CONCURRENT_CLUSTERS: usize = 2;
 static CLUSTER_PERMITS: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(MAX_CONCURRENT_CLUSTERS)));
 
-/// Settings for nodes with faulty disks. Small log segments and frequent checkpoints and snapshots
-/// make a short run exercise all three.
+/// Settings for nodes in tests with disk faults. They make log segments small, and checkpoints and
+/// snapshots frequent. Even a short test then creates new segments, checkpoints and snapshots.
 const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
@@ -101,7 +101,7 @@ impl LocalCluster {
         let links = match options.peer_network {
             PeerNetwork::Direct => None,
             PeerNetwork::Proxied => {
-                // Include a proxy for the node that may join later.
+                // Also start a network proxy for the spare node, which may join the cluster later.
                 let ids = 1..=layout.spare_node_id();
                 let links = ids.map(|id| (id, layout.peer_address(id))).collect();
                 let links = LinkProxies::start(links).await?;

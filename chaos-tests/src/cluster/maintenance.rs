@@ -9,17 +9,19 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{LocalCluster, layout::ClusterLayout, metric_sum};
 use crate::wire::RestClient;
 
-/// Maximum time for a command or a certificate renewal. Nodes check their certificates at least
-/// once a minute, and need one check to load them and another to renew them.
+/// Maximum time for a CLI command or a certificate renewal. Nodes check their certificates at least
+/// once a minute. A renewal takes two such checks: one to load the certificates and one to renew
+/// them.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 /// The interval between polls. It stays well within the admin API's limit of 20 requests per
 /// second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The lifetime in days of a certificate that is due for renewal. It is under a third of 397 days,
-/// but above the last month, in which nodes log warnings.
+/// The lifetime in days of a test certificate that nodes should renew immediately. It is less than
+/// a third of the normal 397 days, so renewal is due. It is more than a month, so nodes log no
+/// expiry warnings.
 const RENEWAL_DUE_DAYS: &str = "60";
-/// Seconds by which a renewed certificate may expire before the original one, because lifetimes are
-/// counted in whole days.
+/// The number of seconds by which a renewed certificate may expire earlier than the original
+/// certificate. This can happen because lifetimes are counted in whole days.
 const EXPIRY_TOLERANCE_SECS: f64 = 2.0 * 86_400.0;
 /// The metric that reports when a node's peer certificate expires.
 const PEER_CERT_EXPIRY_METRIC: &str =
@@ -61,8 +63,9 @@ impl LocalCluster {
         run_with_timeout(sign).await?;
         let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
         cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
-        // A change of the certificate authority makes nodes check their certificates immediately.
-        // The initial binary may be release 0.2, so use the flags that both releases accept.
+        // Remove the certificate authority and add it again, because such a change makes nodes
+        // check their certificates immediately. The cluster may have started with release 0.2, so
+        // use flags that both 0.2 and the current release accept.
         self.run_cluster_command(&["certificates", "--forget"]).await?;
         self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
         let deadline = Instant::now() + OPERATION_TIMEOUT;
@@ -122,8 +125,9 @@ impl LocalCluster {
     }
 }
 
-/// Returns `true` if `expiry` belongs to a renewed certificate, rather than to the original or the
-/// short-lived one.
+/// Returns `true` if `expiry` is the expiry time of a renewed certificate. Returns `false` for the
+/// original certificate, and for the short-lived certificate that the test installs to trigger
+/// renewal.
 fn is_renewed(old_expiry: f64, expiry: f64) -> bool {
     (expiry - old_expiry).abs() >= 1.0 && expiry > old_expiry - EXPIRY_TOLERANCE_SECS
 }

@@ -20,8 +20,9 @@ const REPLICA_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl LocalCluster {
-    /// Reports to the metadata group that node `id` has lost its disk. Saves the returned join
-    /// token, so that the node is re-seeded at its next start.
+    /// Reports to the cluster that node `id` has lost its disk, and saves the join token from the
+    /// response. At its next start, the node uses the token to copy its data again from the other
+    /// nodes.
     ///
     /// # Errors
     /// Returns an error if no running node accepts the request.
@@ -143,7 +144,8 @@ impl LocalCluster {
                     Ok(response) => last_error = response.into_error(),
                     Err(error) => last_error = error,
                 }
-                // Every node would reject an invalid request in the same way, so do not retry.
+                // Do not retry after status 400 or 404. The request is invalid, so every other node
+                // would reject it too.
                 if matches!(last_error, WireError::UnexpectedResponse { status: 400 | 404, .. }) {
                     return Err(last_error);
                 }

@@ -44,7 +44,7 @@ pub enum DiskMode {
     Real,
     /// Nodes use the disk through a preloaded library that simulates power cuts and I/O errors.
     Faulty {
-        /// The seed for the library's random decisions.
+        /// The seed for the random decisions of the library that injects disk faults.
         seed: u64,
     },
 }
@@ -61,7 +61,7 @@ pub enum PeerNetwork {
 /// Whether clock faults can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockMode {
-    /// Nodes use the real wall clock.
+    /// Nodes use the real wall clock, so clock faults cannot be injected.
     Real,
     /// Nodes read the wall clock through libfaketime.
     Faulty,

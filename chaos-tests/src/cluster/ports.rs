@@ -62,8 +62,8 @@ mod tests {
         let a = PortBlock::reserve(3).unwrap();
         let b = PortBlock::reserve(3).unwrap();
         assert!(a.first.abs_diff(b.first) >= BLOCK_SIZE);
-        // Retry, because a child forked by another test holds copies of our sockets until it calls
-        // `exec`.
+        // Retry binding the port. A child process forked by another test keeps copies of this
+        // process's sockets open until it calls `exec`.
         let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
         let _listener = loop {
             match TcpListener::bind((node_ip(2), a.first + 1)) {

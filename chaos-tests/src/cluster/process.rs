@@ -125,12 +125,13 @@ impl Process {
     /// Kills the process and its children, and reaps it if it is our child.
     pub(super) fn kill_tree(&mut self) {
         for pid in child_pids(self.pid) {
-            // A child's id cannot be reused until its parent reaps it. The second listing confirms
-            // that the pidfd refers to that child. The parent is killed afterward.
+            // List the children again after opening the pidfd, to confirm that the pidfd refers to
+            // the child and not to an unrelated process. A child's process id cannot be reused
+            // until its parent reaps it. The parent is killed after its children.
             if let Ok(pidfd) = open_pidfd(pid)
                 && child_pids(self.pid).contains(&pid)
             {
-                // Ignore errors: the child has probably exited already, which is the goal.
+                // Ignore a failure to kill the child process. It has probably exited already.
                 let _ = pidfd_send_signal(&pidfd, Signal::KILL);
             }
         }

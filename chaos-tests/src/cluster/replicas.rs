@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout of one `/metrics` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of consecutive polls in which the gauge must be unchanged. They must span more than
-/// the gauge's update interval of 500 ms.
+/// The number of consecutive polls in which each node's count of applied log entries must stay the
+/// same. The polls must span more than 500 ms, which is how often nodes update that metric.
 const REQUIRED_STABLE_POLLS: u32 = 6;
 /// The number of replicas of each group.
 const REPLICATION_FACTOR: usize = 3;
@@ -39,17 +39,20 @@ pub struct ReplicaDigest {
     /// The number of blobs that the replica references. Older builds may omit it.
     #[serde(default)]
     pub blobs: u64,
-    /// The number of referenced blobs that are missing or incomplete on the node's disk.
+    /// The number of blobs (large data stored outside the Raft log) that the replica refers to, but
+    /// that are missing or incomplete on the node's disk.
     #[serde(default)]
     #[serde(rename = "lacking")]
     pub missing_blobs: u64,
 }
 
-/// The maximum number of times that replicas are read if one of them was lagging when it stopped.
+/// The maximum number of attempts to read the replicas' state from disk. Another attempt is needed
+/// if a replica was behind the others when its node stopped.
 const MAX_READ_ATTEMPTS: usize = 3;
 
-/// Returns `true` if some replicas of a group differ, but only at different applied indexes. A
-/// difference at the same index means divergence.
+/// Returns `true` if some replicas of a Raft group have different digests, and lag can explain
+/// every difference. Replicas that differ at the same applied index have diverged, so the result is
+/// then `false`.
 fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     let pairs = replicas.iter().enumerate().flat_map(|(index, (_, replica))| {
         replicas[index + 1..].iter().map(move |(_, other)| (replica, other))
@@ -63,8 +66,9 @@ fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     !differing.is_empty() && differing.iter().all(is_lagging)
 }
 
-/// Returns the groups that should be read again because a replica was lagging or was missing blobs,
-/// which it fetches within about 2 s.
+/// Returns the Raft groups whose state should be read from disk again. In these groups, a replica
+/// was behind the others or lacked blobs (large data stored outside the Raft log). A running
+/// replica fetches missing blobs within about 2 s.
 fn groups_to_reread(replicas: &[(u16, ReplicaDigest)]) -> Vec<u32> {
     let mut groups: BTreeMap<u32, Vec<(u16, ReplicaDigest)>> = BTreeMap::new();
     for entry in replicas {
@@ -97,9 +101,9 @@ impl LocalCluster {
                 .await;
                 applied.push(applied_entries.ok().map(|entries| entries as u64));
             }
-            // If every node hosts every group, all nodes must report the same count. Otherwise,
-            // only require each count to be stable. The digest comparison finds a replica that lags
-            // permanently.
+            // If every node hosts every Raft group, all nodes must report the same number of
+            // applied log entries. Otherwise, each node's number only has to stop changing. If a
+            // replica never catches up, the later comparison of state digests detects it.
             let is_fully_replicated = self.nodes().len() <= REPLICATION_FACTOR;
             let is_stable = applied.iter().all(Option::is_some)
                 && applied == previous
@@ -121,8 +125,8 @@ impl LocalCluster {
         Ok(stable_since.duration_since(started_at))
     }
 
-    /// Waits until each given node has run a complete scrub pass, and has therefore found any
-    /// corruption on its disk.
+    /// Waits until each given node has verified the checksums of all its stored data (a scrub
+    /// pass). By then, the node has found any corruption on its disk.
     ///
     /// # Errors
     /// Returns an error if the scrub takes too long or a node's metrics are unavailable.
@@ -131,7 +135,8 @@ impl LocalCluster {
         for node in self.nodes().iter().filter(|node| nodes.contains(&node.id)) {
             let mut client = self.endpoint(node).rest_client(None);
             let (mut finished_passes, mut age) = (0, 0.0);
-            // Wait for 2 passes, because the current pass started before this call.
+            // Wait until 2 scrub passes have finished. The current pass started before this call,
+            // so it may have missed recent corruption.
             while finished_passes < 2 {
                 ensure!(
                     Instant::now() < deadline,
@@ -189,12 +194,12 @@ impl LocalCluster {
             if pending_groups.is_empty() {
                 break;
             }
-            // A timer fired during shutdown and some replicas missed its entry. Restart so that
-            // they catch up.
+            // A timer added a log entry while the nodes were shutting down, and some replicas did
+            // not receive it. Restart the nodes so that those replicas catch up.
             let ids = self.ids();
             self.start_nodes(&ids).await?;
-            // With many groups, some are always active. Keep the results of the groups that were
-            // idle.
+            // Keep the digests of the Raft groups that were already consistent. With many groups,
+            // some are always writing, so a single read would never find all of them consistent.
             replicas.retain(|(_, replica)| !pending_groups.contains(&replica.group));
             let reread = self.stop_and_read().await?.into_iter();
             replicas.extend(reread.filter(|(_, replica)| pending_groups.contains(&replica.group)));
@@ -204,8 +209,9 @@ impl LocalCluster {
 
     async fn stop_and_read(&mut self) -> Result<Vec<(u16, ReplicaDigest)>> {
         let caught_up = self.wait_caught_up().await;
-        // If nodes host different groups, the wait only shows that the cluster is idle. Its failure
-        // is ignored then, because after a long run a timer may fire every second.
+        // If nodes host different Raft groups, `wait_caught_up` can only show that the cluster is
+        // idle. Ignore its failure in that case, because after a long run a timer may add a log
+        // entry every second.
         if self.nodes().len() <= REPLICATION_FACTOR {
             caught_up?;
         }

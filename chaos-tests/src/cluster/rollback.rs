@@ -11,8 +11,9 @@ use tokio::time::sleep;
 
 use super::{LocalCluster, metric_sum};
 
-/// The time for which the node runs between the snapshot and the rollback. Its peers learn its
-/// progress counter about once a second.
+/// The time for which a node keeps running after its disk is copied and before the copy is
+/// restored. Peers learn how far the node has progressed about once a second, and need that to
+/// detect the rollback.
 const RUN_TIME: Duration = Duration::from_secs(3);
 /// Maximum time to re-seed all replicas of a node under traffic.
 const RESEED_TIMEOUT: Duration = Duration::from_secs(150);
@@ -59,7 +60,11 @@ impl LocalCluster {
         let mut client = self.endpoint(self.node(id)?).rest_client(None);
         let metrics = client.get("/metrics", RESEED_TIMEOUT).await?.body;
         let rollbacks = metrics.as_str().and_then(|text| metric_sum(text, ROLLBACKS_METRIC));
-        ensure!(rollbacks >= Some(1.0), "node {id} became ready without detecting the rollback");
+        ensure!(
+            rollbacks >= Some(1.0),
+            "node {id} became ready without detecting that its disk was restored from an old \
+             copy"
+        );
         self.wait_healthy(RESEED_TIMEOUT).await
     }
 

@@ -59,8 +59,8 @@ impl StatusSummary {
             let id = u32::try_from(group["id"].as_u64()?).ok()?;
             Some((id, number(&group["leader"])?, group["acting_term"].as_u64()?))
         });
-        // The queue is unknown while the metadata group has no leader, so assume that a move is
-        // pending.
+        // The number of queued replica moves is unknown while the cluster's metadata group has no
+        // leader. Assume that one move is pending in that case.
         let queued = count(&status["progress"]["to_do"]).unwrap_or(1);
         let in_progress = u32::try_from(status["moves"].as_array()?.len()).ok()?;
         let mut nodes: Vec<NodeRoles> = nodes.collect::<Option<_>>()?;

@@ -1,5 +1,5 @@
-//! Corrupts the files of a stopped node, to simulate bit rot, a faulty controller or an operator's
-//! mistake.
+//! Corrupts the files of a stopped node, to simulate decaying storage, a faulty disk controller or
+//! an operator's mistake.
 
 use std::{
     collections::BTreeMap,
@@ -12,26 +12,28 @@ use anyhow::{Context as _, Result, ensure};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use serde::{Deserialize, Serialize};
 
-/// The size of a stale page in bytes, which equals one page of the page cache.
+/// The number of bytes that are reverted to their old content to simulate a lost write. It equals
+/// the size of one page in the page cache.
 const CHUNK_BYTES: usize = 4096;
-/// The data subdirectories whose files may be corrupted. Keys and identity files are excluded,
-/// because a node cannot start without them.
+/// The subdirectories of a node's data directory whose files the test may corrupt. Keys and
+/// identity files are excluded, because a node cannot start without them.
 const TARGET_DIRS: [&str; 4] = ["log", "state", "snapshots", "blobs"];
 
 /// The way in which a file is corrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CorruptionKind {
-    /// One bit of the written data is flipped.
+    /// One bit of the file's data is flipped.
     FlippedBit,
-    /// The end of the written data is cut off.
+    /// The file is truncated, so the end of its data is lost.
     Truncated,
-    /// One page is reverted to its earlier content.
+    /// One 4 KiB page of the file is reverted to its earlier content.
     #[serde(alias = "stale-chunk")]
     StalePage,
 }
 
-/// An in-memory copy of a node's files, from which stale pages are taken later.
+/// An in-memory copy of a node's files. A later corruption fault uses it to revert one page of a
+/// file to its old content.
 #[derive(Debug)]
 pub struct FileSnapshot {
     files: Vec<(PathBuf, Vec<u8>)>,
@@ -52,15 +54,15 @@ impl FileSnapshot {
     /// # Errors
     /// Returns an error if the data directory cannot be listed.
     pub fn capture(data_dir: &Path) -> Result<Self> {
-        // Skip files that are deleted during the copy, because they cannot be reverted later
-        // anyway.
+        // Skip files that the node deletes while they are being copied. A deleted file cannot be
+        // reverted to its old content later.
         let read = |path: PathBuf| fs::read(&path).ok().map(|bytes| (path, bytes));
         Ok(Self { files: list_files(data_dir)?.into_iter().filter_map(read).collect() })
     }
 }
 
-/// Corrupts a random file in `data_dir`, taking stale pages from `snapshot`. Returns `None` if no
-/// file is suitable for this kind of corruption.
+/// Corrupts a random file in `data_dir`. If the corruption reverts a page, the old content comes
+/// from `snapshot`. Returns `None` if no file is suitable for this kind of corruption.
 ///
 /// # Errors
 /// Returns an error if a file cannot be read or written.
@@ -104,8 +106,8 @@ fn list_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Picks a random file that contains data, and returns it with its length excluding preallocated
-/// space. Each directory is equally likely, regardless of how many files it has.
+/// Picks a random file that contains data. Returns its path and the length of its data, without
+/// preallocated space. Each subdirectory is equally likely to be picked, however many files it has.
 fn pick_written_file(data_dir: &Path, rng: &mut SmallRng) -> Result<Option<(PathBuf, u64)>> {
     let mut files_by_dir: BTreeMap<PathBuf, Vec<(PathBuf, u64)>> = BTreeMap::new();
     for path in list_files(data_dir)? {
@@ -188,7 +190,8 @@ mod tests {
             let after = fs::read(&file).unwrap();
             let changed_bytes = before.iter().zip(&after).filter(|(a, b)| a != b).count();
             assert_eq!((changed_bytes, after.len()), (1, before.len()));
-            // The stale page restores the page's earlier content, which undoes the bit flip.
+            // A `StalePage` corruption reverts the changed page to its content in the snapshot.
+            // Here that undoes the flipped bit.
             let stale =
                 corrupt_file(dir.path(), CorruptionKind::StalePage, &snapshot, &mut rng).unwrap();
             assert!(stale.is_some());

@@ -17,7 +17,8 @@ use crate::binary::run_directory;
 /// The interval between checks of whether a fault rule has been triggered.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The library's C source, embedded so that this program also works outside the source tree.
+/// The C source files of the library that injects disk faults. They are embedded so that this
+/// program also works outside the source tree.
 const SOURCE_FILES: [(&str, &str); 4] = [
     ("powercut.c", include_str!("../../preload/powercut.c")),
     ("files.h", include_str!("../../preload/files.h")),
@@ -73,7 +74,7 @@ fn compile(directory: &Path, compiler: &OsStr) -> Result<PathBuf> {
 /// A data directory in which disk faults can be injected for one process.
 #[derive(Clone, Debug)]
 pub struct FaultyDisk {
-    /// The directory in which faults are injected.
+    /// The node's data directory, in which disk faults are injected.
     pub data_dir: PathBuf,
     /// The directory in which the library tracks what would survive a power cut.
     pub shadow_dir: PathBuf,
@@ -126,7 +127,7 @@ impl FaultyDisk {
         fs::metadata(self.triggered_path()).is_ok_and(|metadata| metadata.len() > 0)
     }
 
-    /// Waits until a fault rule has affected a system call.
+    /// Waits until an injected disk fault has affected at least one system call of the node.
     ///
     /// # Errors
     /// Returns an error if that does not happen within `timeout`.

@@ -1,4 +1,5 @@
-//! The faults and recovery actions that the nemesis can perform, as recorded in histories.
+//! The faults that a test can inject, and the recovery actions that end them. Both are recorded in
+//! the history of a test run.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -6,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UnsyncedWrites;
 
-/// An action of the nemesis. Some faults last until a matching recovery action, which is also a
-/// variant of this enum.
+/// A fault that a test can inject, or a recovery action that ends a fault. For example, `Pause`
+/// lasts until `Resume`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -39,7 +40,7 @@ pub enum Fault {
         /// The percentage of time for which the nodes are paused.
         stopped_percent: u8,
     },
-    /// Resumes paused or slowed nodes with SIGCONT.
+    /// Sends SIGCONT to paused or slowed nodes, so that they run normally again.
     Resume {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
@@ -86,7 +87,7 @@ pub enum Fault {
     PowerCut {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
-        /// The treatment of writes that were not synced.
+        /// Selects which writes survive a power cut, among those that were not yet synced to disk.
         unsynced: UnsyncedWrites,
         /// The seed for choosing which unsynced writes survive.
         seed: u64,
@@ -103,31 +104,34 @@ pub enum Fault {
         /// The ids of the target nodes.
         nodes: Vec<u16>,
     },
-    /// Corrupts a file of a killed node.
+    /// Corrupts one file in the data directory of a node that has been killed.
     Corrupt {
         /// The id of the target node.
         node: u16,
-        /// The kind of corruption.
+        /// The way in which the node's file is corrupted.
         corruption: super::CorruptionKind,
         /// The seed for choosing the file and the offset.
         seed: u64,
     },
-    /// Deletes the blob files of a running node and waits until the node has repaired them.
+    /// Deletes a running node's blob files (large data stored outside the Raft log), and waits
+    /// until the node has restored them.
     LoseBlobs {
         /// The id of the target node.
         node: u16,
     },
-    /// Kills a node and deletes all of its data.
+    /// Kills a node and deletes its data directory, to simulate the loss of its disk.
     LoseDisk {
         /// The id of the target node.
         node: u16,
     },
-    /// Reports a node's lost disk to the metadata group and restarts the node with an empty disk.
+    /// Reports to the cluster that a node has lost its disk, and restarts the node with an empty
+    /// disk.
     Replace {
         /// The id of the target node.
         node: u16,
     },
-    /// Adds a new node with an empty disk and waits until it hosts a replica.
+    /// Adds a new node with an empty disk to the cluster, and waits until the node hosts its first
+    /// Raft replica.
     Join {
         /// The id of the target node.
         node: u16,
@@ -150,8 +154,8 @@ pub enum Fault {
         /// The id of the target node.
         node: u16,
     },
-    /// Restarts a node from an older copy of its data directory, then waits until it has detected
-    /// the rollback and been re-seeded.
+    /// Restarts a node from an older copy of its data directory. Then waits until the node has
+    /// detected the rollback and has copied its data again from the other nodes.
     Rollback {
         /// The id of the target node.
         node: u16,
@@ -168,10 +172,10 @@ pub enum Fault {
     },
     /// Adds senders that send as fast as they can.
     Overload {
-        /// The number of additional senders.
+        /// The number of sending clients to add to the normal workload.
         senders: u32,
     },
-    /// Stops the additional load of an overload or connection storm.
+    /// Stops the extra clients that an `Overload` or `Storm` fault started.
     StopLoad,
     /// Ends all remaining faults and waits until the cluster is healthy.
     HealAll,
@@ -195,16 +199,16 @@ pub enum Build {
     New,
 }
 
-/// The effect of a fault on which nodes can take part in a quorum.
+/// The way in which a fault changes the set of nodes that can take part in a Raft quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuorumEffect {
-    /// The given nodes can no longer take part in a quorum.
+    /// The fault makes the given nodes unavailable for a Raft quorum.
     Down(Vec<u16>),
-    /// The given nodes can take part in a quorum again.
+    /// The recovery action makes the given nodes available for a Raft quorum again.
     Up(Vec<u16>),
-    /// The partition has ended, and all running nodes are reachable again.
+    /// The network partition has ended, and all running nodes can reach each other again.
     Reconnected,
-    /// The set of available nodes does not change.
+    /// The fault does not change which nodes are available for a Raft quorum.
     Unchanged,
 }
 
@@ -263,8 +267,8 @@ impl Fault {
         )
     }
 
-    /// Returns `true` if the cluster must complete this action, so that an indeterminate outcome is
-    /// an anomaly.
+    /// Returns `true` if the cluster must be able to complete this action. If the outcome of such
+    /// an action is unknown, the test run fails.
     pub fn must_succeed(&self) -> bool {
         let is_operation = matches!(
             self,
@@ -330,7 +334,8 @@ impl Fault {
             Self::Kill { nodes }
             | Self::PowerCut { nodes, .. }
             | Self::Pause { nodes }
-            // A node with a failing disk cannot take part in a quorum.
+            // Count a node with an injected disk fault as down, because it cannot take part in a
+            // quorum.
             | Self::Disk { nodes, .. }
             | Self::Restore { nodes } => QuorumEffect::Down(nodes.clone()),
             Self::Stop { node } | Self::LoseDisk { node } | Self::Corrupt { node, .. } => {
@@ -342,11 +347,12 @@ impl Fault {
             Self::Replace { node } => QuorumEffect::Up(vec![*node]),
             Self::Partition { cuts, .. } => QuorumEffect::Down(isolated_nodes(nodes, cuts)),
             Self::Heal | Self::HealAll => QuorumEffect::Reconnected,
-            // These take down one node at a time, and it returns before the fault completes.
+            // An upgrade, drain or rollback stops only one node. That node is running again by the
+            // time the action completes.
             Self::Upgrade { .. }
             | Self::Drain { .. }
             | Self::Rollback { .. }
-            // A joining or leaving node is not needed for a quorum at that moment.
+            // The cluster does not need a node for a quorum while that node is joining or leaving.
             | Self::Join { .. }
             | Self::Leave { .. }
             | Self::Slow { .. }
@@ -365,8 +371,11 @@ impl Fault {
     }
 }
 
-/// Returns the nodes outside the largest set whose members can all reach each other despite `cuts`.
-/// Ties favor the lowest ids. Clusters are small, so every set is tried.
+/// Returns the nodes that are isolated when the network links in `cuts` are blocked.
+///
+/// These are the nodes outside the largest set whose members can all reach each other. Among sets
+/// of equal size, the one with the lowest ids is used. Clusters are small, so every possible set is
+/// tried.
 fn isolated_nodes(node_count: usize, cuts: &[(u16, u16)]) -> Vec<u16> {
     let count = u16::try_from(node_count.min(16)).expect("the count is capped at 16");
     let is_fully_connected = |set: u32| {
@@ -415,13 +424,14 @@ mod tests {
         let bidirectional = |a, b| [(a, b), (b, a)];
         assert_eq!(isolated_nodes(3, &[]), Vec::<u16>::new());
         assert_eq!(isolated_nodes(3, &[bidirectional(1, 2), bidirectional(1, 3)].concat()), [1]);
-        // In this bridge, node 3 reaches both others. Cutting one direction between nodes 1 and 2
-        // separates them.
+        // Node 3 can reach nodes 1 and 2, but the link from node 1 to node 2 is blocked. Blocking
+        // one direction is enough to count one of the two as isolated.
         assert_eq!(isolated_nodes(3, &[(1, 2)]), [2]);
         let halves: Vec<_> =
             [1, 2].iter().flat_map(|a| [3, 4, 5].map(|b| bidirectional(*a, b)).concat()).collect();
         assert_eq!(isolated_nodes(5, &halves), [1, 2]);
-        // Every node is isolated, so there is no majority.
+        // No node can reach any other, so the largest connected set has one node and there is no
+        // majority.
         let all_isolated = [bidirectional(1, 2), bidirectional(1, 3), bidirectional(2, 3)].concat();
         assert_eq!(isolated_nodes(3, &all_isolated).len(), 2);
     }

@@ -1,15 +1,16 @@
-//! Decides how an impaired link treats each datagram. The decisions are deterministic for a given
-//! seed.
+//! Decides whether a simulated faulty network link drops, delays, duplicates or corrupts each
+//! datagram. The same seed always gives the same decisions.
 
 use std::{fmt, time::Duration};
 
 use rand::{Rng as _, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
-/// The number of copies that are delivered of a duplicated datagram.
+/// The number of times that a datagram is delivered when the faulty link duplicates it.
 const MAX_COPIES: usize = 2;
 
-/// The impairment of a network link. All zeros means a healthy link.
+/// The simulated faults of a network link, such as packet loss and delay. A link is healthy if all
+/// fields are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Impairment {
@@ -35,15 +36,16 @@ pub struct Impairment {
 /// The delays and corruption to apply to one datagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatagramPlan {
-    /// The delay before each copy is sent. Empty if the datagram is dropped.
+    /// The delay before each copy of the datagram is sent. The list is empty if the datagram is
+    /// dropped.
     pub delays: Vec<Duration>,
     /// The index of the bit to flip, if any.
     pub flipped_bit: Option<usize>,
 }
 
 impl Impairment {
-    /// Decides how to treat a datagram of `len` bytes. The proxy applies the bandwidth limit
-    /// separately.
+    /// Decides whether to drop, delay, duplicate or corrupt a datagram of `len` bytes. The
+    /// bandwidth limit is not included, because the proxy applies it separately.
     pub fn plan(&self, len: usize, rng: &mut SmallRng) -> DatagramPlan {
         let mut roll = |per_mille: u16| per_mille > 0 && rng.random_range(0..1000) < per_mille;
         if roll(self.loss_per_mille) {

@@ -65,8 +65,8 @@ fn ruleset(drop_rules: &DropRules) -> String {
     let mut rules = String::new();
     for &(from, to) in &drop_rules.links {
         rules += &drop_rule(node_ip(from), node_ip(to));
-        // With proxied links, also drop packets to the target's proxy and replies from the source's
-        // proxy.
+        // Traffic between nodes may pass through proxies. So also drop packets from `from` to the
+        // proxy of `to`, and replies from the proxy of `from` to `to`.
         rules += &drop_rule(node_ip(from), proxy_ip(to));
         rules += &drop_rule(proxy_ip(from), node_ip(to));
     }

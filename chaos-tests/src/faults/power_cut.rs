@@ -16,23 +16,26 @@ use serde::{Deserialize, Serialize};
 
 use super::FaultyDisk;
 
-/// The disk sector size in bytes. A torn write ends on a sector boundary.
+/// The disk sector size in bytes. A write that a power cut interrupts always ends on a sector
+/// boundary.
 const SECTOR_BYTES: u64 = 512;
 /// The page size in bytes, which is the unit in which the page cache is written back.
 const PAGE_BYTES: u64 = 4096;
-/// The size of a journal record in bytes.
+/// The size in bytes of one record in the journal of file activity, which the disk fault library
+/// writes.
 const RECORD_BYTES: usize = 32;
 
-/// Selects which unsynced writes survive a power cut.
+/// Selects which writes survive a power cut, among those that were not yet synced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnsyncedWrites {
-    /// No unsynced write survives.
+    /// The power cut loses every write that was not synced to disk.
     Lost,
-    /// Only a prefix of the most recent write survives.
+    /// The power cut keeps only the first part of the most recent write, and loses all other
+    /// unsynced writes.
     Torn,
-    /// A random subset of pages survives. Each directory randomly keeps either its synced or its
-    /// current entries.
+    /// The power cut keeps a random subset of the unsynced pages. For each directory, a random
+    /// choice decides whether changes to its entries since the last sync are kept.
     SomePages,
     /// All unsynced writes survive.
     #[serde(alias = "kept")]
@@ -44,12 +47,13 @@ impl UnsyncedWrites {
     pub const ALL: [Self; 4] = [Self::Lost, Self::Torn, Self::SomePages, Self::Preserved];
 }
 
-/// The amount of unsynced data that a power cut affected.
+/// The amount of unsynced data at the time of a simulated power cut, and the part of it that
+/// survived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PowerCutReport {
     /// The number of bytes that had been written but not synced.
     pub unsynced_bytes: u64,
-    /// The number of unsynced bytes that survived.
+    /// The number of bytes that were not synced to disk but survived the power cut.
     pub surviving_bytes: u64,
 }
 
@@ -75,7 +79,8 @@ pub fn simulate(
     fs::create_dir(&staging_dir)?;
     power_cut.rebuild_dir(None, &disk.data_dir, &staging_dir)?;
     let report = power_cut.report;
-    // Keep the data directory itself, to preserve its owner and mode.
+    // Replace only the contents of the data directory, so that the directory keeps its owner and
+    // permissions.
     clear_dir(&disk.data_dir)?;
     for entry in fs::read_dir(&staging_dir)? {
         let entry = entry?;
@@ -100,14 +105,15 @@ pub fn clear_dir(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The file activity that the preloaded library recorded.
+/// A node's file creations, deletions, writes and syncs, as recorded by the disk fault library.
 #[derive(Debug, Default)]
 struct Journal {
-    /// Maps each inode to the id of the file that currently uses it.
+    /// Maps each inode number to the id that the disk fault library gave to the file that currently
+    /// uses the inode.
     file_ids: BTreeMap<u64, u64>,
     /// The byte ranges written to each file since its last sync.
     dirty: BTreeMap<u64, Vec<(u64, u64)>>,
-    /// The id of the most recently written file.
+    /// The disk fault library's id for the file that the node wrote to most recently.
     last_written: Option<u64>,
 }
 
@@ -146,7 +152,8 @@ impl Journal {
     }
 }
 
-/// Returns the current path of each file, by file id.
+/// Returns the current path of each file in the data directory, keyed by the id that the disk fault
+/// library gave to the file.
 fn current_paths(data_dir: &Path, journal: &Journal) -> Result<BTreeMap<u64, PathBuf>> {
     let mut paths = BTreeMap::new();
     let mut dirs = vec![data_dir.to_owned()];
@@ -165,7 +172,7 @@ fn current_paths(data_dir: &Path, journal: &Journal) -> Result<BTreeMap<u64, Pat
     Ok(paths)
 }
 
-/// A directory entry, as tracked by the preloaded library.
+/// A file or subdirectory in a node's data directory, as tracked by the disk fault library.
 struct ShadowEntry {
     file_id: u64,
     is_dir: bool,
@@ -216,7 +223,8 @@ impl PowerCut<'_> {
             None => "names".to_owned(),
             Some(file_id) => format!("names.{file_id}"),
         };
-        // A directory that was never synced has no entries.
+        // If the listing file is missing, the directory was never synced, so none of its entries
+        // are durable.
         let text = fs::read_to_string(self.disk.shadow_dir.join(file_name)).unwrap_or_default();
         let name = |line: &str| {
             let (file_id, name) = line
@@ -232,13 +240,14 @@ impl PowerCut<'_> {
     /// Returns a directory's entries as the process left them.
     fn current_entries(&self, dir: &Path) -> Result<Vec<ShadowEntry>> {
         let mut result = Vec::new();
-        // A deleted directory has no entries.
+        // If the directory cannot be read, the node has deleted it, so return no entries.
         let Ok(entries) = fs::read_dir(dir) else { return Ok(result) };
         for entry in entries {
             let entry = entry?;
             let metadata = entry.metadata()?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // A file that is not in the journal was never written to.
+            // The journal of file activity has no id for a file that the node never wrote to. Use a
+            // placeholder id for such a file.
             let file_id = self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
             result.push(ShadowEntry { file_id, is_dir: metadata.is_dir(), name });
         }
@@ -248,7 +257,8 @@ impl PowerCut<'_> {
     /// Writes the content of a file that survives the power cut to `target`.
     fn rebuild_file(&mut self, file_id: u64, target: &Path) -> Result<()> {
         let synced = self.disk.shadow_dir.join(file_id.to_string());
-        // Moving the shadow copy would break hard-linked files, but nodes create none.
+        // Move the copy of the file's synced content into place. This would not work for a file
+        // with several hard links, but nodes create no hard links.
         if synced.exists() {
             fs::rename(&synced, target)?;
         } else {
@@ -258,8 +268,8 @@ impl PowerCut<'_> {
         let size = current_file
             .as_ref()
             .map_or(Ok(0), |file| file.metadata().map(|metadata| metadata.len()))?;
-        // The journal also covers ranges that were truncated away, so clip them to the current
-        // size.
+        // The journal also lists writes to parts of the file that were later truncated. Limit each
+        // written range to the file's current size.
         let mut dirty = self.journal.dirty.remove(&file_id).unwrap_or_default();
         dirty.iter_mut().for_each(|(_, end)| *end = size.min(*end));
         dirty.retain(|(start, end)| start < end);

@@ -1,4 +1,5 @@
-//! Proxies that impair the links between nodes, for UDP (QUIC) and TCP (tripwires).
+//! Proxies that inject network faults between nodes. They forward QUIC datagrams over UDP. They
+//! also forward tripwires, which are idle TCP connections that nodes use to detect a peer's crash.
 //!
 //! Peers reach node `j` at `127.20.9.j`, where a proxy forwards to `127.20.0.j`. The proxy uses a
 //! separate socket for each peer so that it can route replies. [`Impairment`] and a seed decide how
@@ -41,7 +42,7 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 pub struct LinkStats {
     /// The number of datagrams that the proxies received.
     pub received: u64,
-    /// The number of datagrams that were dropped, delayed, duplicated or corrupted.
+    /// The number of datagrams that the proxies dropped, delayed, duplicated or corrupted.
     pub impaired: u64,
 }
 
@@ -108,7 +109,8 @@ impl LinkProxies {
 }
 
 impl Shared {
-    /// Decides how to treat a datagram, applies the bandwidth limit and updates the counters.
+    /// Decides whether to drop, delay, duplicate or corrupt a datagram. Also applies the bandwidth
+    /// limit and updates the datagram counters.
     fn plan(&self, len: usize, next_send_at: &mut Instant) -> DatagramPlan {
         self.received.fetch_add(1, Ordering::Relaxed);
         let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
@@ -131,7 +133,7 @@ impl Shared {
         plan
     }
 
-    /// Sends a datagram according to `plan`, either immediately or after a delay.
+    /// Sends a datagram with the corruption and delays that `plan` specifies.
     async fn forward(
         &self,
         mut bytes: Vec<u8>,
@@ -144,7 +146,8 @@ impl Shared {
         }
         for delay in plan.delays {
             if delay.is_zero() {
-                // Ignore errors. They are caused by an earlier datagram to a node that is down.
+                // Ignore send errors. The socket reports one when an earlier datagram was sent to a
+                // node that is down.
                 let _ = socket.send_to(&bytes, to).await;
                 continue;
             }
@@ -175,7 +178,8 @@ impl UdpProxy {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         let mut next_send_at = Instant::now();
         loop {
-            // Ignore errors. They are caused by an earlier reply to a node that is down.
+            // Ignore receive errors. The socket reports one when an earlier reply was sent to a
+            // node that is down.
             let Ok((length, peer)) = self.listener.recv_from(&mut buffer).await else { continue };
             let session = match sessions.get(&peer) {
                 Some(session) => session.clone(),
@@ -190,8 +194,9 @@ impl UdpProxy {
         }
     }
 
-    /// Opens an upstream socket for `peer` and spawns a task that forwards replies. Sessions stay
-    /// few, because each node has one socket and at most one more per restart.
+    /// Opens the socket that forwards datagrams from `peer` to the node, and spawns a task that
+    /// forwards the replies. Few such sockets are ever opened, because each peer uses one address,
+    /// plus at most one more per restart.
     async fn open_session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
         let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_ip(self.id), 0)).await?);
         let (socket, state, listener) =
@@ -210,13 +215,15 @@ impl UdpProxy {
     }
 }
 
-/// Forwards tripwire connections to one node. If either side closes, the other is closed too.
+/// Forwards the idle TCP connections that peers open to one node to detect its crash (tripwires).
+/// If either side closes a connection, the other side is closed too.
 async fn proxy_tripwires(state: Arc<Shared>, listener: TcpListener, id: u16, node: SocketAddr) {
     loop {
         let Ok((mut inbound, _)) = listener.accept().await else { continue };
         let inbound = async move {
             if let Ok(mut outbound) = dial(id, node).await {
-                // Only the closing of the connection matters, so the result is ignored.
+                // Ignore forwarding errors. Nodes use this connection only to notice that it has
+                // closed.
                 let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
         };
@@ -234,7 +241,8 @@ async fn dial(id: u16, node: SocketAddr) -> std::io::Result<TcpStream> {
 mod tests {
     use super::*;
 
-    /// Returns a socket that plays node 4, its proxy, a peer's socket and the proxy's address.
+    /// Starts a proxy for a fake node 4. Returns the fake node's socket, the proxy, a peer's socket
+    /// and the proxy's address.
     async fn setup() -> (UdpSocket, LinkProxies, UdpSocket, SocketAddr) {
         let node = UdpSocket::bind(SocketAddr::new(node_ip(4), 0)).await.unwrap();
         let port = node.local_addr().unwrap().port();

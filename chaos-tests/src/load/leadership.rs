@@ -19,11 +19,11 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leadership changes during an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LeadershipChanges {
-    /// The number of elections started after a peer was declared dead. They are spurious if no node
-    /// died.
+    /// The number of Raft elections that started because a node considered a peer dead. If no node
+    /// actually died, these elections were unnecessary.
     pub elections: u64,
-    /// The total increase in the terms of all groups, including leadership transfers. `None` if the
-    /// admin address is unknown.
+    /// The total increase in the Raft terms of all groups, including increases caused by leadership
+    /// transfers. `None` if the address of the admin API is unknown.
     pub terms: Option<u64>,
 }
 
@@ -37,7 +37,8 @@ impl LeadershipChanges {
     }
 }
 
-/// The term of each group, if known, and the total number of elections at one point in time.
+/// The cluster's Raft leadership at one point in time: the term of each group (if known) and the
+/// total number of elections so far.
 #[derive(Debug)]
 pub(super) struct LeadershipSnapshot {
     terms: Option<BTreeMap<u32, u64>>,
@@ -61,7 +62,8 @@ impl LeadershipSnapshot {
         for endpoint in endpoints {
             let reply = endpoint.rest_client(None).get("/metrics", METRICS_TIMEOUT).await?;
             let text = reply.body.as_str().context("the /metrics response is not text")?;
-            // The metric is absent until the first election.
+            // A node does not export the election counter until its first election, so treat a
+            // missing metric as 0.
             elections += metric_sum(text, ELECTIONS_METRIC).unwrap_or(0.0) as u64;
         }
         Ok(Self { terms, elections })
@@ -93,8 +95,8 @@ mod tests {
             elections,
         };
         let before = snapshot(Some(&[(0, 1), (1, 4)]), 2);
-        // A group without a leader is missing from a snapshot. Its term counts only once it has a
-        // leader again.
+        // A snapshot omits Raft groups that have no leader. Group 2 is missing from the first
+        // snapshot, so its term does not count as an increase.
         let now = snapshot(Some(&[(0, 3), (1, 4), (2, 9)]), 5);
         let changes = before.changes_until(&now);
         assert_eq!(changes, LeadershipChanges { elections: 3, terms: Some(2) });

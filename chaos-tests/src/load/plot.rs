@@ -12,7 +12,8 @@ const MARGIN_TOP: f64 = 50.0;
 const MARGIN_BOTTOM: f64 = 60.0;
 /// The height of a curve's label, in pixels.
 const LABEL_HEIGHT: f64 = 13.0;
-/// The approximate number of ticks on the rate axis.
+/// The approximate number of tick marks on the plot's horizontal axis, which shows the message
+/// rate.
 const TARGET_TICKS: f64 = 8.0;
 /// The name, color and value function of each curve, from lowest to highest latency.
 const CURVES: [(&str, &str, LatencyFn); 3] = [
@@ -23,7 +24,7 @@ const CURVES: [(&str, &str, LatencyFn); 3] = [
 
 type LatencyFn = fn(&Point) -> f64;
 
-/// The latencies measured at one rate.
+/// One point of the plot: the message latencies measured at one send rate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Point {
     pub(super) rate: f64,
@@ -123,7 +124,8 @@ pub(super) fn render(title: &str, points: &[Point]) -> String {
             svg::dot(&mut svg, (x(*rate), y(*latency)), color, &title);
         }
         if let Some((rate, latency)) = curve.last() {
-            // Keep each label above that of the previous curve, even if the curves are close.
+            // Place each curve's label above the label of the previous curve, so that labels do not
+            // overlap when curves are close.
             label_y = (y(*latency) + 4.0).min(label_y - LABEL_HEIGHT);
             let label_position = (x(*rate) + 10.0, label_y);
             svg::text(

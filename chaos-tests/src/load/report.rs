@@ -15,7 +15,7 @@ use super::{
     window::WindowStats,
 };
 
-/// The way in which the load generator paces its messages.
+/// The rule that decides when the load generator sends its next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LoadModel {
@@ -77,7 +77,7 @@ pub struct LoadReport {
     pub nodes: Vec<ProcessStats>,
 }
 
-/// The parameters of a load run that appear in its report.
+/// The benchmark parameters that are copied into the report of a load test.
 pub(super) struct LoadProfile {
     pub(super) mode: LoadModel,
     pub(super) load: u32,

@@ -1,5 +1,5 @@
-//! The benchmark suite, which checks all performance targets in one run. Its parts are independent,
-//! so a failure in one does not affect the others.
+//! The benchmark suite, which checks all performance targets in one run. It consists of independent
+//! groups of benchmarks, called parts. A failure in one part does not affect the others.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use super::{
 };
 use crate::cluster::ClientProtocol;
 
-/// The number of messages in flight in throughput benchmarks.
+/// The number of sent messages that may wait for a response at the same time in throughput
+/// benchmarks.
 const THROUGHPUT_IN_FLIGHT: u32 = 128;
 /// The send rate in latency benchmarks, in messages per second.
 const LATENCY_RATE: u32 = 500;
@@ -33,7 +34,8 @@ const LATENCY_RATE: u32 = 500;
 const HOT_MAILBOX_SENDERS: u32 = 16;
 /// The number of syncs in each disk latency measurement.
 const FSYNC_SAMPLES: u32 = 2_000;
-/// The time for which idle connections are held. It exceeds the longest ping interval (45 s).
+/// The time for which the benchmark keeps idle connections open. It exceeds the longest ping
+/// interval (45 s), so every connection is pinged at least once.
 const IDLE_HOLD_TIME: Duration = Duration::from_secs(60);
 /// The time for which scheduling stalls are measured before the load runs.
 const STALL_SAMPLE_TIME: Duration = Duration::from_secs(10);
@@ -41,18 +43,18 @@ const STALL_SAMPLE_TIME: Duration = Duration::from_secs(10);
 const IDLE_SHARDS: [u16; 2] = [16, 64];
 /// The number of mailboxes, with one message each, in the memory benchmark.
 const SINGLE_MESSAGE_MAILBOXES: u32 = 100_000;
-/// The number of mailboxes that hold the backlog in the stored messages benchmark.
+/// The number of mailboxes over which the benchmark spreads its backlog of undelivered messages.
 const STORED_MAILBOXES: u32 = 10_000;
 const BASELINE_MESSAGES: u64 = 1_000;
 
-/// The parameters of the benchmark suite.
+/// The parameters of the benchmark suite, which checks all performance targets.
 #[derive(Clone, Debug)]
 pub struct Params {
-    /// The cluster to start for each benchmark. Some parts override individual fields.
+    /// The cluster to start for each benchmark. Some benchmarks override individual fields.
     pub cluster: ClusterSpec,
-    /// The parts of the suite to run.
+    /// The groups of benchmarks to run.
     pub parts: Vec<SuitePart>,
-    /// The number of runs of each load. The median is reported.
+    /// The number of times that each load benchmark is repeated. The median result is reported.
     pub runs: u32,
     /// The traffic settings of each load run.
     pub traffic: TrafficConfig,
@@ -71,16 +73,16 @@ pub struct Params {
     pub stored_messages: u64,
 }
 
-/// The results of one part of the suite.
+/// The results of one group of benchmarks in the suite.
 #[derive(Clone, Debug, Serialize)]
 pub struct PartReport {
-    /// The part that was run.
+    /// The group of benchmarks that was run.
     pub part: SuitePart,
-    /// The duration of the part, in seconds.
+    /// The time that this group of benchmarks took, in seconds.
     pub seconds: f64,
-    /// The error, if the part failed.
+    /// The error message, if this group of benchmarks failed.
     pub error: Option<String>,
-    /// The full reports of the part's benchmarks.
+    /// The full JSON reports of the benchmarks in this group.
     pub reports: Value,
 }
 
@@ -89,18 +91,19 @@ pub struct PartReport {
 pub struct SuiteReport {
     /// The machine that the suite ran on.
     pub machine: HostInfo,
-    /// The number of shards in each cluster, unless a part overrides it.
+    /// The number of shards in each cluster, unless a benchmark overrides it.
     pub shards: u16,
     /// Each performance target with its measured value.
     pub thresholds: Vec<ThresholdResult>,
-    /// The detailed results of each part.
+    /// The detailed results of each group of benchmarks.
     pub parts: Vec<PartReport>,
 }
 
-/// A part's measured values, in the order of its thresholds, and its full reports.
+/// The results of a group of benchmarks: one measured value per performance target, in the order of
+/// the targets, and the full reports.
 type Measurements = (Vec<f64>, Value);
 
-/// Runs the selected parts of the suite and returns the report.
+/// Runs the selected groups of benchmarks and returns their combined report.
 pub async fn run(params: &Params) -> SuiteReport {
     let host = HostInfo::detect();
     let (mut thresholds, mut parts) = (Vec::new(), Vec::new());
@@ -160,8 +163,9 @@ async fn run_load(params: &Params) -> Result<Measurements> {
     let mut disks = vec![fsync::run(FSYNC_SAMPLES).await?];
     let stalls = cpu_stalls::run(STALL_SAMPLE_TIME).await?;
     let (mut closed_runs, mut open_runs) = (vec![Vec::new(); loads.len()], Vec::new());
-    // Interleave the loads so that noise on the machine does not affect only one of them. Each run
-    // gets a new cluster, so that it does not pay for checkpointing the previous run's data.
+    // Alternate between the benchmarks, so that a temporary slowdown of the machine does not affect
+    // only one of them. Each run gets a new cluster, so that writing the previous run's data to
+    // disk does not slow it down.
     for round in 1..=params.runs {
         for (load, runs) in loads.iter().zip(&mut closed_runs) {
             let (in_flight, mailboxes) = (load.in_flight, load.traffic.mailboxes);

@@ -18,14 +18,15 @@ use crate::{
 /// Maximum time for leadership to be balanced after a start.
 pub(super) const STABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time to let a cluster settle after loading data. It covers the 30 s checkpoint interval plus
-/// the time to write 1 GiB.
+/// The time to wait after filling a cluster with data, so that the nodes finish writing it to disk.
+/// It covers the 30 s checkpoint interval plus the time to write 1 GiB.
 pub(super) const SETTLE_DELAY: Duration = Duration::from_secs(60);
 
-/// The CPU usage in cores below which a node counts as idle. An idle node with 64 shards uses about
-/// 0.02.
+/// A node counts as idle if it uses less CPU than this, measured in cores. An idle node with 64
+/// shards uses about 0.02 cores.
 const MAX_IDLE_CORES: f64 = 0.06;
-/// The time for which nodes must be idle. The state database reclaims space once a second.
+/// The time for which the nodes' CPU usage must stay low before they count as idle. It spans
+/// several rounds of the state database's cleanup, which runs once a second.
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(8);
 /// Maximum time to wait for nodes to become idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -45,7 +46,7 @@ pub struct ClusterSpec {
     pub link_delay_ms: u32,
 }
 
-/// The environment variable that sets a node's number of worker threads.
+/// The environment variable that sets the number of worker threads in a node's async runtime.
 const WORKER_THREADS_ENV: &str = "HELIOGRAPH_NODE__WORKER_THREADS";
 
 impl ClusterSpec {
@@ -53,7 +54,8 @@ impl ClusterSpec {
     /// divided among the nodes, as in `heliograph dev`, unless the environment sets a thread count.
     pub(super) fn to_options(self, name: &'static str) -> ClusterOptions {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
-        // Lift the per-sender and new-device quotas, because a few new senders fill all mailboxes.
+        // Disable the storage quotas per sender and for new devices. In a benchmark, a few newly
+        // registered senders fill all mailboxes.
         for share in ["SENDER", "NEWCOMERS"] {
             settings.push((format!("HELIOGRAPH_LIMITS__{share}_SHARE"), "100".to_owned()));
         }
@@ -92,7 +94,8 @@ pub struct TargetCluster {
     _cluster: Option<LocalCluster>,
 }
 
-/// The resource usage of the load generator and all nodes at the start of a measurement.
+/// The resource usage of the load generator and of all nodes, taken at the start of a measurement
+/// to compute differences later.
 #[derive(Debug)]
 pub(super) struct UsageSnapshot {
     taken_at: Instant,

@@ -5,28 +5,28 @@
 
 use serde::Serialize;
 
-/// A part of the benchmark suite. Each part starts its own clusters.
+/// A group of related benchmarks in the suite. Each group starts its own clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum SuitePart {
-    /// Throughput, latency, CPU time and bytes written
+    /// Message throughput and latency, with the CPU time and disk writes per message
     Load,
-    /// Memory of a new node, and with 100,000 mailboxes of one message each
+    /// Memory use of a node when it is empty, and when 100,000 mailboxes hold one message each
     Memory,
-    /// Memory per idle connection: plaintext, TLS and MQTT
+    /// Memory use per idle connection, for plaintext WebSocket, TLS WebSocket and MQTT
     Connections,
     /// CPU usage of an idle cluster with 16 and 64 shards
     Idle,
     /// Failover time after a leader's node is killed with SIGKILL
     Kill,
-    /// Cold start time with a large amount of stored data
+    /// Startup time of a node that stores a large amount of data
     Cold,
     /// Throughput with 1,000,000 stored messages and with 10,000 idle connections
     Flat,
 }
 
 impl SuitePart {
-    /// All parts, in the order in which they run.
+    /// All groups of benchmarks, in the order in which they run.
     pub const ALL: [Self; 7] = [
         Self::Load,
         Self::Memory,
@@ -38,7 +38,7 @@ impl SuitePart {
     ];
 }
 
-/// A performance target for one measured value.
+/// A performance target: the minimum or maximum that a measured value may have.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Threshold {
@@ -60,11 +60,12 @@ impl Threshold {
 
 use Threshold::{AtLeast, AtMost};
 
-/// A row of the threshold table: suite part, description, unit and target.
+/// One performance target: the group of benchmarks that measures it, a description, the unit and
+/// the limit.
 type ThresholdRow = (SuitePart, &'static str, &'static str, Threshold);
 
-/// All performance targets. Within a part, the rows follow the order in which the suite returns its
-/// measurements.
+/// All performance targets. The targets of each group of benchmarks must be in the same order as
+/// the values that the group returns.
 const THRESHOLDS: [ThresholdRow; 24] = [
     (SuitePart::Load, "100 mailboxes, 256 B, 128 in flight", "messages/s", AtLeast(15_000.0)),
     (SuitePart::Load, "10,000 mailboxes, 256 B, 128 in flight", "messages/s", AtLeast(12_000.0)),
@@ -130,21 +131,22 @@ const THRESHOLDS: [ThresholdRow; 24] = [
 /// A performance target together with its measured value.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ThresholdResult {
-    /// The part of the suite that measures the value.
+    /// The group of benchmarks that measures the value.
     pub part: SuitePart,
     /// A description of the measurement.
     pub metric: &'static str,
     /// The unit of the target and the measured value.
     pub unit: &'static str,
-    /// The performance target.
+    /// The minimum or maximum that the measured value must meet.
     pub threshold: Threshold,
-    /// The measured value, or `None` if the part failed.
+    /// The measured value, or `None` if the benchmark failed.
     pub measured: Option<f64>,
     /// Whether the measured value meets the target.
     pub met: bool,
 }
 
-/// Compares a part's measurements with its targets, in table order. Pass `None` if the part failed.
+/// Compares the values measured by a group of benchmarks with the group's performance targets. The
+/// values must be in the order of `THRESHOLDS`. Pass `None` if the benchmarks failed.
 ///
 /// # Panics
 /// Panics if the number of measurements differs from the number of targets.

@@ -13,7 +13,8 @@ use super::{
 /// The interval between progress lines during a long run.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The resource usage and leadership changes during the measurement window.
+/// The resource usage and Raft leadership changes during the measured period of a benchmark, which
+/// excludes the warm-up.
 #[derive(Debug)]
 pub(super) struct WindowStats {
     pub(super) generator: ProcessStats,
@@ -21,8 +22,8 @@ pub(super) struct WindowStats {
     pub(super) leadership: LeadershipChanges,
 }
 
-/// Waits for a run's measurement window to pass and returns the resource usage during it.
-/// Prints progress periodically.
+/// Waits until the measured period of a benchmark has ended, and returns the resource usage during
+/// that period. Prints progress periodically.
 pub(super) async fn measure_window(
     target: &TargetCluster,
     counters: &Counters,

@@ -1,4 +1,5 @@
-//! Deletes the blob files of a running node and waits for the node to repair them.
+//! A fault that deletes a running node's blob files (large data stored outside the Raft log), and
+//! waits for the node to restore them.
 
 use std::{
     fs,
@@ -17,10 +18,11 @@ use crate::cluster::LocalCluster;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Deletes every blob file of `node`, then waits until the node has restored the files that all
-/// other nodes still have.
+/// Deletes every blob file (large data stored outside the Raft log) of `node`. Then waits until the
+/// node has restored the files that all other nodes still have.
 ///
-/// Files that another node lacks are ignored, because their blob was released or never accepted.
+/// A file that another node also lacks is ignored, because its blob is no longer needed or was
+/// never accepted.
 pub(super) async fn delete_and_await_repair(
     cluster: &mut LocalCluster,
     node: u16,
@@ -30,14 +32,15 @@ pub(super) async fn delete_and_await_repair(
     let others = cluster.ids().into_iter().filter(|id| *id != node);
     let others: Vec<PathBuf> = others.map(blob_dir).collect::<Result<_>>()?;
     let mut deleted = list_chunks(&dir)?;
-    // Deletion can fail because the node concurrently removes the files of released blobs.
+    // Keep only the files that were deleted successfully. The node may remove a blob file first,
+    // because it no longer needs the blob.
     deleted.retain(|file| fs::remove_file(dir.join(file)).is_ok());
     let needs_repair = |file: &&PathBuf| {
         !dir.join(file).exists() && others.iter().all(|other| other.join(file).exists())
     };
     if !deleted.iter().any(|file| needs_repair(&file)) {
         return Ok(InjectionResult::Skipped(
-            "the node stored no blob that all nodes have".to_owned(),
+            "nothing to repair: no deleted blob file also exists on all other nodes".to_owned(),
         ));
     }
     let started = Instant::now();
@@ -56,7 +59,7 @@ fn list_chunks(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for group in fs::read_dir(dir)? {
         let group = group?;
-        // The `new` directory contains files that are still being written.
+        // Skip the `new` directory, which contains blob files that the node is still writing.
         if group.file_name() == "new" {
             continue;
         }

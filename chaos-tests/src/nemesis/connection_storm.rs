@@ -1,5 +1,5 @@
-//! A connection storm: many clients that connect simultaneously and reconnect whenever they are
-//! disconnected.
+//! A fault in which many extra clients connect at the same time, and reconnect whenever they are
+//! disconnected (a connection storm).
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},

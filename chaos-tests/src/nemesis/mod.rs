@@ -33,20 +33,22 @@ use crate::{
     workload::Workload,
 };
 
-/// Maximum time for a fault's effect to be observed. It exceeds the longest silence between nodes.
+/// Maximum time to wait for evidence that a fault took effect, such as a dropped packet. It exceeds
+/// the longest time for which nodes send each other nothing.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the cluster to become healthy after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time to wait for a new clock offset to take effect, which is twice libfaketime's reload
-/// interval.
+/// The time to wait until a node uses a new clock offset. It is twice the interval at which
+/// libfaketime reloads the offset.
 const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
-/// The interval between checks for a fault's effect.
+/// The interval between checks of whether an injected fault has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The outcome of injecting a fault.
+/// The outcome of injecting a fault: it took effect, was skipped, or could not be confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InjectionResult {
-    /// The fault took effect. Contains a description of the evidence, unless it is obvious.
+    /// The fault took effect. The value describes the evidence, such as the number of dropped
+    /// packets, or is `None` if no evidence is needed.
     Installed(Option<String>),
     /// The fault cannot be injected in this environment, for the given reason.
     Skipped(String),
@@ -54,11 +56,13 @@ pub enum InjectionResult {
     Indeterminate(String),
 }
 
-/// Injects faults into a cluster and records them in the history.
+/// The fault injector. It injects faults into a cluster and records each fault and its outcome in
+/// the test's history.
 #[derive(Debug)]
 pub struct Nemesis {
     recorder: Recorder,
-    /// The active throttling or clock strobing task of each node.
+    /// Each node's background task for a repeating fault, if it has one. The task either pauses the
+    /// node repeatedly or makes its clock jump back and forth.
     periodic_faults: BTreeMap<u16, PeriodicFault>,
     file_snapshots: BTreeMap<u16, FileSnapshot>,
     storm: Option<ConnectionStorm>,
@@ -68,7 +72,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Creates a nemesis. `upgrade_binary` is the second binary for upgrade faults.
+    /// Creates a fault injector. `upgrade_binary` is the binary that nodes switch to in an upgrade
+    /// test.
     pub fn new(recorder: &Recorder, upgrade_binary: Option<PathBuf>) -> Self {
         Self {
             recorder: recorder.clone(),
@@ -286,13 +291,13 @@ impl Nemesis {
             Fault::Clock { seconds, .. } | Fault::Strobe { seconds, .. } if *seconds > 0 => {
                 *seconds
             }
-            // A backward jump cannot be observed, because servers cache the `Date` header until the
-            // clock passes it. Wait for libfaketime to reload the offset, which it does every
-            // second.
+            // The test cannot observe a clock that jumps backward, because a node keeps sending its
+            // cached `Date` header until the clock passes that time again. Instead, wait for
+            // libfaketime to reload the offset, which it does every second.
             _ => {
                 sleep(CLOCK_RELOAD_DELAY).await;
                 return Ok(InjectionResult::Installed(Some(
-                    "waited for the clock offset to be reloaded".to_owned(),
+                    "waited for the nodes to load the new clock offset".to_owned(),
                 )));
             }
         };
@@ -459,7 +464,8 @@ async fn target_roles(cluster: &mut LocalCluster, fault: &Fault) -> Vec<NodeRole
     status.nodes.into_iter().filter(|roles| nodes.contains(&roles.node)).collect()
 }
 
-/// Waits until all clients of a connection storm have reconnected, then stops the storm.
+/// Ends a fault in which many extra clients connect at once. Waits until all of those clients are
+/// connected, then disconnects them.
 async fn stop_storm(storm: ConnectionStorm) -> Result<InjectionResult> {
     storm.wait_all_connected().await?;
     let (connected, reconnects) = (storm.connected(), storm.reconnects());
@@ -513,8 +519,8 @@ async fn impair_links(cluster: &LocalCluster, impairment: Impairment) -> Result<
     confirm_installed(|| Ok(proxies.stats().impaired - before), "datagrams were impaired").await
 }
 
-/// Polls `read_count` until it is nonzero, which confirms that a fault is installed. Returns an
-/// indeterminate result on timeout.
+/// Polls `read_count` until it returns more than 0, which shows that the fault took effect. On
+/// timeout, reports that the fault could not be confirmed.
 async fn confirm_installed(
     mut read_count: impl FnMut() -> Result<u64>,
     description: &str,

@@ -1,5 +1,5 @@
-//! Faults that act on a node repeatedly until they are stopped: process throttling and clock
-//! strobing.
+//! Faults that act on a node repeatedly until they are stopped. One slows the process down with
+//! short pauses. The other makes its wall clock jump back and forth.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{cluster::ProcessHandle, faults::FaultyClock};
 
-/// The length of one throttling cycle. It is too short for a single pause to trigger the failure
-/// detector.
+/// The length of one cycle of pausing and resuming a slowed node. It is so short that a single
+/// pause cannot make peers consider the node dead.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(100);
-/// The interval between jumps of a strobing clock.
+/// The interval at which a faulty clock jumps between the correct time and the wrong time.
 const STROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A background task that applies a fault until it is stopped.
+/// A background task that applies a fault to a node again and again, until the task is stopped.
 #[derive(Debug)]
 pub(super) struct PeriodicFault {
     cancel: CancellationToken,
@@ -37,7 +37,8 @@ impl PeriodicFault {
     /// Cancels the task and waits for it to finish.
     pub(super) async fn stop(self) {
         self.cancel.cancel();
-        // The task fails only by panicking, and the panic has already been printed.
+        // Ignore the task's result. The task can fail only by panicking, and the panic message has
+        // already been printed.
         let _ = self.task.await;
     }
 }
@@ -46,7 +47,8 @@ impl PeriodicFault {
 pub(super) fn throttle_process(process: ProcessHandle, stopped_percent: u8) -> PeriodicFault {
     let stopped = THROTTLE_PERIOD * u32::from(stopped_percent.min(100)) / 100;
     PeriodicFault::spawn(async move {
-        // Signaling fails once the process has exited, which ends the loop.
+        // Pause and resume the process repeatedly. The loop ends when the process exits, because
+        // sending a signal then fails.
         while process.signal(Signal::STOP).is_ok() {
             sleep(stopped).await;
             let _ = process.signal(Signal::CONT);
@@ -55,7 +57,8 @@ pub(super) fn throttle_process(process: ProcessHandle, stopped_percent: u8) -> P
     })
 }
 
-/// Makes a clock alternate between an offset of `seconds` and the correct time.
+/// Starts a task that makes a wall clock jump back and forth between the correct time and an offset
+/// of `seconds`.
 pub(super) fn strobe_clock(clock: FaultyClock, seconds: i64) -> PeriodicFault {
     PeriodicFault::spawn(async move {
         while clock.set_offset(seconds).is_ok() {

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, time_series};
 use crate::checker::Validity;
 
-/// The maximum number of anomalies, and of coverage gaps, listed per check. `verdict.json` has
-/// more.
+/// The maximum number of violations that the Markdown report lists per check. The same limit
+/// applies to the reasons why a check is inconclusive. `verdict.json` lists more.
 const MAX_LISTED_FINDINGS: usize = 5;
 
 impl RunReport<'_> {

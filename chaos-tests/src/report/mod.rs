@@ -24,11 +24,11 @@ pub const REPORT_FILE: &str = "report.md";
 /// The name of the timeline image.
 pub const TIMELINE_FILE: &str = "timeline.svg";
 
-/// Details of a run that are not part of its history.
+/// The settings and other details of a test run that are not in its recorded events.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RunMetadata {
-    /// The profile's name.
+    /// The name of the fault profile that the test ran.
     pub profile: String,
     /// The profile's description.
     pub description: String,
@@ -42,9 +42,10 @@ pub struct RunMetadata {
     pub build: String,
     /// The command line that reproduces the run.
     pub command: String,
-    /// The reason why the run was aborted, if it was.
+    /// The reason why the test run was aborted, or `None` if it ran to the end.
     pub abort_reason: Option<String>,
-    /// Rejections of valid requests, which a correct relay never returns.
+    /// The error responses that the relay returned to valid requests. Any entry indicates a bug in
+    /// the relay.
     pub rejections: Vec<String>,
 }
 
@@ -65,8 +66,9 @@ pub struct RunReport<'a> {
 }
 
 impl<'a> RunReport<'a> {
-    /// Builds the report. The outcome follows the verdict, except that a run is never valid if it
-    /// was aborted or a valid request was rejected.
+    /// Builds the report of a test run. The outcome is that of the checks, with two exceptions. A
+    /// run in which the relay rejected a valid request is invalid. An aborted run is at best
+    /// inconclusive.
     pub fn new(metadata: RunMetadata, history: &'a History, verdict: &'a Verdict) -> Self {
         let outcome = match verdict.validity() {
             Validity::Invalid => Validity::Invalid,

@@ -42,13 +42,14 @@ pub(super) struct FaultSpan {
     pub(super) start: Duration,
     /// The time at which the recovery completed.
     pub(super) end: Duration,
-    /// A description of the fault.
+    /// A short description of the fault, such as `kill of [2]`.
     pub(super) label: String,
-    /// The outcome of the injection: *installed*, *skipped* or *indeterminate*.
+    /// Whether the fault took effect (`installed`), could not be injected (`skipped`) or could not
+    /// be confirmed (`indeterminate`).
     pub(super) outcome: &'static str,
     /// The target nodes and the number of groups that each led.
     pub(super) targets: String,
-    /// The evidence that the fault was installed, or the reason why it was not.
+    /// The evidence that the fault took effect, or the reason why it did not.
     pub(super) evidence: String,
 }
 
@@ -80,7 +81,7 @@ pub struct RunSummary {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RecoveryStats {
-    /// The number of downtimes measured.
+    /// The number of faults of this kind after which downtime was measured.
     pub count: usize,
     /// The median downtime, in milliseconds.
     pub p50_ms: u64,
@@ -176,7 +177,8 @@ fn recovery_stats(mut pauses: Vec<u64>) -> RecoveryStats {
     RecoveryStats { count: pauses.len(), p50_ms: at(50), p99_ms: at(99), max_ms: at(100) }
 }
 
-/// Returns the interval of each fault, which lasts until the next recovery action completes.
+/// Returns the period for which each fault was active. A period ends when the next recovery action,
+/// such as a restart, completes.
 pub(super) fn fault_spans(history: &History) -> Vec<FaultSpan> {
     let mut spans: Vec<FaultSpan> = Vec::new();
     let mut active: Vec<usize> = Vec::new();

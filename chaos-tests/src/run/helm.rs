@@ -29,7 +29,8 @@ use crate::{
     workload::{Workload, WorkloadConfig},
 };
 
-/// The ids of the initial members, and of the nodes that join later.
+/// The ids of the nodes that the cluster starts with. `ADDED_NODES` holds the ids of the nodes that
+/// join later.
 const INITIAL_NODES: RangeInclusive<u16> = 1..=3;
 const ADDED_NODES: RangeInclusive<u16> = 4..=5;
 /// The host name that clients use. Every node's certificate includes it.
@@ -38,16 +39,18 @@ const HOST: &str = "heliograph";
 const TLS_SECRET: &str = "heliograph-tls";
 const ADMIN_SECRET: &str = "heliograph-admin";
 const JOIN_SECRET: &str = "heliograph-join";
-/// The zones, assigned to nodes round-robin. `.ci/kubernetes` provides hosts and a storage class
-/// for each zone, and one storage class for any zone.
+/// The names of the availability zones, which are assigned to nodes in turn. `.ci/kubernetes`
+/// provides hosts and a storage class for each zone, plus one storage class that works in any zone.
 const ZONES: [&str; 3] = ["west", "east", "north"];
 const ANY_ZONE_STORAGE_CLASS: &str = "anywhere";
-/// The time for which traffic runs between steps, and the maximum time for it to resume.
+/// The time for which client traffic runs between two steps of the Helm chart test.
+/// `RECOVERY_TIMEOUT` is the maximum time until a message is accepted again.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The downtime allowed after a pod stops. It is sized for a debug build on a busy machine.
 const MAX_DOWNTIME: Duration = Duration::from_secs(15);
-/// The number of status requests, one per second, after which the cluster must be healthy.
+/// The maximum number of times that the test runs `cluster status`, once per second, until the
+/// cluster is healthy.
 const MAX_STATUS_ATTEMPTS: u32 = 60;
 
 /// Runs the Helm chart test with `binary` and checks the history. Copies the node logs to
@@ -263,12 +266,13 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         self.upgrade().await
     }
 
-    /// Checks that the cluster reports each node's zone, and that any real scheduler placed its pod
-    /// there.
+    /// Checks that the cluster status shows the expected zone for each node. With a real Kubernetes
+    /// control plane, also checks that each node's pod runs in that zone.
     async fn check_zones(&mut self) -> Result<()> {
-        // `cluster status` fails until replicas have finished moving to the new nodes.
+        // Wait for rebalancing first, because `cluster status` fails while replicas are still
+        // moving to the new nodes.
         self.pods.exec_heliograph(1, &["cluster", "rebalance", "--wait"]).await?;
-        let mut status = Err(anyhow::anyhow!("status was not requested"));
+        let mut status = Err(anyhow::anyhow!("the cluster status was never requested"));
         for _ in 0..MAX_STATUS_ATTEMPTS {
             status = self.pods.exec_heliograph(1, &["cluster", "status", "--output=json"]).await;
             if status.is_ok() {
@@ -300,7 +304,8 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         let (claim, backup_name, keys) = ("backups", "monday", "backup-keys");
         self.pods.back_up(claim, backup_name, keys).await?;
         self.pods.uninstall().await?;
-        // The new cluster has no zones, so the StatefulSet creates its volume claims.
+        // Prepare the new cluster without zones, so that the StatefulSet creates the volume claims
+        // itself.
         self.operator = Operator::prepare(self.operator.binary, dir)?;
         self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
         self.operator.values["restore"] =

@@ -16,18 +16,20 @@ use crate::{
     history::{Operation, Phase, Recorder, SamplePoint},
 };
 
-/// The process number under which the observer's events are recorded.
+/// The client number under which the history records observations, such as node status and resource
+/// usage.
 const OBSERVER_PROCESS: u32 = 0;
-/// The interval between polls of a node. It is shorter than the leader lease plus the checker's
-/// grace period.
+/// The interval between status requests to each node. It is shorter than the time for which an old
+/// leader may still claim leadership (its lease plus the checker's grace period).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time for nodes to release resources after the faults. A checkpoint follows within 30 s,
-/// and the allocator returns memory within another 10 s.
+/// Maximum time for nodes to release memory and other resources after the last fault. A node writes
+/// its state to disk within 30 s, and the allocator returns the freed memory within another 10 s.
 const RESOURCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The length to which recorded log lines are truncated.
 const MAX_LINE_BYTES: usize = 500;
 
-/// Polls the admin API of every node and records its leadership and health.
+/// Polls the admin API of every node. Records which Raft groups the node leads and whether it
+/// reports the cluster as healthy.
 #[derive(Debug)]
 pub(super) struct Observer {
     stop: CancellationToken,
@@ -62,7 +64,8 @@ async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
     loop {
         tick.tick().await;
         let requested_at = started.elapsed();
-        // A dead or paused node does not respond, so there is nothing to record.
+        // Skip this poll if the status request fails. A dead or paused node does not respond, so
+        // there is nothing to record.
         let Ok(status) = StatusSummary::fetch(admin).await else { continue };
         let groups = status.led_groups();
         let leadership = Operation::Leadership { node: status.reported_by, requested_at, groups };
@@ -73,8 +76,8 @@ async fn poll_node(admin: SocketAddr, recorder: Recorder, started: Instant) {
     }
 }
 
-/// Records each running node's baseline resource usage, and returns the limits derived from it by
-/// [`UsageLimits::from_baseline`].
+/// Records the resource usage of each running node before the first fault. Returns the limits for
+/// the end of the run, as computed by [`UsageLimits::from_baseline`].
 pub(super) fn record_initial_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
@@ -162,8 +165,9 @@ pub(super) fn scan_log(
         if is_error_or_panic(line) {
             let matched = expected.iter().find(|expected| line.contains(&expected.contains));
             let expected = matched.map(|expected| expected.reason.clone());
-            // Most faults can cost a node its quorum. The liveness check decides
-            // whether the cluster was unavailable when it should not have been.
+            // A `quorum-lost` alarm is always an expected error, because most faults can separate a
+            // node from its quorum. The liveness check separately decides whether any downtime was
+            // allowed.
             let is_quorum_alarm = line.contains("kind=quorum-lost");
             let expected = expected.or(is_quorum_alarm
                 .then(|| "the injected faults can cause a loss of quorum".to_owned()));

@@ -16,8 +16,8 @@ use crate::{
 /// The number of replicas of each group.
 const REPLICATION_FACTOR: u16 = 3;
 
-/// The number of large messages that stay stored for the whole run, usually each in a different
-/// shard.
+/// The number of large messages that are never read, so that nodes keep blob files on disk for the
+/// whole test run. Each is usually in a different shard.
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
@@ -41,7 +41,7 @@ pub const BUILT_IN_PROFILES: [(&str, &str); 11] = [
 pub struct Profile {
     /// A short name for the profile.
     pub name: String,
-    /// A one-line description of the profile.
+    /// A one-line description of the fault profile.
     #[serde(alias = "about")]
     pub description: String,
     /// The number of nodes: 3 or 5.
@@ -55,7 +55,8 @@ pub struct Profile {
     /// The default duration of a step's faults.
     #[serde(deserialize_with = "deserialize_duration", alias = "hold")]
     pub fault_duration: Duration,
-    /// The fault-free time between two steps.
+    /// The time without faults between two steps. A step is a set of faults that are injected
+    /// together.
     #[serde(deserialize_with = "deserialize_duration", alias = "quiet")]
     pub step_interval: Duration,
     /// The time after each fault during which downtime is measured.
@@ -64,14 +65,15 @@ pub struct Profile {
     /// The longest downtime allowed for any mailbox while a quorum is available.
     #[serde(deserialize_with = "deserialize_duration", alias = "pause-max")]
     pub max_downtime: Duration,
-    /// The memory in MiB that a node may use at the end in addition to twice its baseline. It
-    /// covers caches and the last hour's message ids.
+    /// The extra memory in MiB that a node may use at the end of a run. The limit is this value
+    /// plus twice the memory used before the first fault. It allows for caches and for the ids of
+    /// the last hour's messages.
     #[serde(default = "default_memory_slack_mib", alias = "memory-more-mib")]
     pub memory_slack_mib: u32,
     /// Whether disk faults can be injected.
     #[serde(default)]
     pub faulty_disks: bool,
-    /// Whether clock faults can be injected.
+    /// Whether the nodes start with controllable wall clocks, which clock faults require.
     #[serde(default)]
     pub faulty_clocks: bool,
     /// Whether the links between nodes can be impaired.
@@ -88,7 +90,8 @@ pub struct Profile {
     /// Log errors that the profile's faults are expected to cause.
     #[serde(default)]
     pub expected_errors: Vec<ExpectedError>,
-    /// The steps to run. The seed determines their order.
+    /// The steps of the test, each a set of faults that are injected together. The random seed
+    /// determines their order.
     pub step: Vec<Step>,
 }
 
@@ -96,7 +99,8 @@ pub struct Profile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct WorkloadProfile {
-    /// The number of mailboxes, divided evenly among the 4 receive modes.
+    /// The number of mailboxes. Each recipient reads and acknowledges messages in one of 4 ways,
+    /// and each way gets an equal share of the mailboxes.
     pub mailboxes: u32,
     /// The number of senders per mailbox.
     pub senders: u32,
@@ -123,17 +127,19 @@ pub struct ExpectedError {
     pub reason: String,
 }
 
-/// A set of faults that are active at the same time and then recovered.
+/// One step of a fault profile: a set of faults that are active at the same time, followed by
+/// recovery from them.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Step {
-    /// The faults, injected in order. Each targets nodes that earlier faults in the step did not.
+    /// The faults of this step, injected in order. Each fault chooses its targets among the nodes
+    /// that the step has not targeted yet.
     pub faults: Vec<FaultSpec>,
     /// The duration of the faults. Defaults to the profile's `fault-duration`.
     #[serde(default, deserialize_with = "deserialize_optional_duration", alias = "hold")]
     pub fault_duration: Option<Duration>,
-    /// The number of times that each fault must be installed for the run to pass. Use 0 for faults
-    /// that some machines cannot inject.
+    /// The number of times that each fault of this step must take effect for the test run to pass.
+    /// Use 0 for faults that some machines cannot inject.
     #[serde(default = "default_min_count", alias = "times")]
     pub min_count: u32,
 }
@@ -182,7 +188,8 @@ pub enum FaultSpec {
         /// The clock offset, in seconds.
         seconds: i64,
     },
-    /// Makes wall clocks alternate between the correct time and an offset.
+    /// Makes the wall clocks of nodes jump back and forth between the correct time and a wrong
+    /// time.
     Strobe {
         /// The nodes to target.
         target: NodeSelector,
@@ -194,12 +201,12 @@ pub enum FaultSpec {
     PowerCut {
         /// The nodes to target.
         target: NodeSelector,
-        /// The treatment of unsynced writes. Chosen at random if omitted.
+        /// Selects which unsynced writes survive the power cut. Chosen at random if omitted.
         unsynced: Option<UnsyncedWrites>,
     },
     /// Makes the disks of nodes fail.
     Disk {
-        /// The nodes to target.
+        /// The nodes whose disks fail.
         target: NodeSelector,
         /// The fault rules, in the syntax of `preload/powercut.c`.
         rules: String,
@@ -207,15 +214,16 @@ pub enum FaultSpec {
     /// Kills a node and corrupts one of its files.
     #[serde(alias = "damage")]
     Corrupt {
-        /// The node to target. Must select a single node.
+        /// The node whose file is corrupted. Must select a single node.
         target: NodeSelector,
-        /// The kind of corruption.
+        /// The way in which the node's file is corrupted.
         #[serde(alias = "how")]
         corruption: CorruptionKind,
     },
-    /// Deletes the blob files of running nodes, one node at a time.
+    /// Deletes the blob files (large data stored outside the Raft log) of running nodes, one node
+    /// at a time.
     LoseBlobs {
-        /// The nodes to target.
+        /// The nodes whose blob files are deleted.
         target: NodeSelector,
     },
     /// Deletes all data of a node, which is then replaced.
@@ -233,7 +241,7 @@ pub enum FaultSpec {
     Join {},
     /// Removes a node, which joins again when the step ends.
     Leave {
-        /// The node to target. Must select a single node.
+        /// The node that leaves the cluster. Must select a single node.
         target: NodeSelector,
     },
     /// Sends more traffic than the cluster can handle.
@@ -241,22 +249,23 @@ pub enum FaultSpec {
         /// The number of additional senders.
         senders: u32,
     },
-    /// Connects many clients at the same time.
+    /// Connects many extra clients at the same time, to overload the nodes with new connections.
     Storm {
         /// The number of clients.
         clients: u32,
     },
-    /// Performs a rolling upgrade or downgrade of all nodes.
+    /// Upgrades or downgrades all nodes, by restarting one node at a time with another build.
     Upgrade {
         /// The build to switch to.
         build: crate::faults::Build,
     },
     /// Drains and restarts nodes, one at a time.
     Drain {
-        /// The nodes to target.
+        /// The nodes to drain and restart.
         target: NodeSelector,
     },
-    /// Makes all node certificates due for renewal and waits for the cluster to renew them.
+    /// Gives all nodes certificates that expire soon, and waits for the cluster to renew them
+    /// automatically.
     Renew {},
     /// Backs up the cluster, destroys it a little later and restores it from the backup.
     Restore {},
@@ -266,17 +275,18 @@ pub enum FaultSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeSelector {
-    /// One random node.
+    /// Targets one randomly chosen node.
     One,
-    /// The leader of the metadata group, which also leads some shards.
+    /// Targets the leader of the Raft group that stores the cluster's metadata. That node also
+    /// leads some shards.
     Leader,
     /// One node that does not lead the metadata group.
     Follower,
     /// The largest set of nodes whose loss still leaves a majority.
     Minority,
-    /// All nodes.
+    /// Targets all nodes of the cluster.
     All,
-    /// The node that joined earlier in this step.
+    /// Targets the node that an earlier `join` fault in the same step added to the cluster.
     #[serde(alias = "newcomer")]
     NewNode,
 }
@@ -289,17 +299,19 @@ pub enum PartitionShape {
     Single,
     /// Isolates the leader of the metadata group.
     Leader,
-    /// Separates a minority from the majority.
+    /// Splits the cluster into a minority and a majority of the nodes, which cannot reach each
+    /// other.
     Halves,
-    /// Splits the cluster in two, except for one node that reaches both sides.
+    /// Splits the cluster into two sides that cannot reach each other. One node can still reach
+    /// both sides.
     Bridge,
-    /// Lets each node reach only its neighbors in a ring.
+    /// Arranges the nodes in a ring, and lets each node reach only its neighbors.
     Ring,
     /// Drops one node's outgoing packets to its peers, but not its incoming ones.
     OneWay,
-    /// Cuts one node off from clients, but not from its peers.
+    /// Blocks clients from reaching one node. The other nodes can still reach it.
     Clients,
-    /// Isolates nodes one at a time, then reconnects them in random order.
+    /// Isolates nodes from the network one after another, then reconnects them in random order.
     Swizzle,
 }
 
@@ -350,11 +362,11 @@ impl Profile {
             for spec in &step.faults {
                 match spec {
                     FaultSpec::Join {} if members > self.nodes => {
-                        bail!("only one extra node can join at a time")
+                        bail!("a step of the fault profile can add only one extra node at a time")
                     }
                     FaultSpec::Join {} => members += 1,
-                    // With fewer nodes than replicas, the leaving node's replicas would have
-                    // nowhere to go.
+                    // A node cannot leave if fewer nodes would remain than each group has replicas.
+                    // No node could take over its replicas.
                     FaultSpec::Leave { .. } if members <= REPLICATION_FACTOR => {
                         bail!(
                             "no node can leave a cluster of {members}: add a join before the \
@@ -369,7 +381,8 @@ impl Profile {
         Ok(())
     }
 
-    /// Returns the limits and fault coverage that runs of this profile are checked against.
+    /// Returns what a run of this fault profile must meet to pass: limits on downtime and memory,
+    /// and the faults that must take effect.
     pub fn expectation(&self) -> Expectation {
         let mut required_faults: BTreeMap<&'static str, u32> = BTreeMap::new();
         for step in &self.step {
@@ -451,7 +464,7 @@ impl PartitionShape {
 }
 
 impl FaultSpec {
-    /// Returns the name of the kind of fault that this specification produces.
+    /// Returns the name of the kind of fault that this entry of a profile injects, such as `kill`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",

@@ -24,14 +24,17 @@ use crate::{
     workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload, WorkloadReport},
 };
 
-/// The factor by which a run may exceed its configured duration in order to run every step once.
+/// A test run may last up to this many times its configured duration, if it needs the time to run
+/// every step of its profile once.
 const MAX_OVERRUN_FACTOR: u32 = 4;
-/// The time without new deliveries after which undelivered messages count as lost.
+/// At the end of a test run, the remaining messages count as lost if no message has been delivered
+/// for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
-/// The drain timeout in fail-fast mode, once a violation is certain.
+/// A shorter wait for the remaining messages at the end of a run. It is used if the run stops at
+/// the first violation and has definitely found one.
 const FAIL_FAST_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The readiness timeout in fail-fast mode, in which a node that lost too much data may never
-/// become ready.
+/// Maximum time for a node to become ready in a run that stops at the first violation. In such a
+/// run, a node may have lost so much data that it never becomes ready.
 const FAIL_FAST_READY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum time for the cluster to accept messages again after a step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -55,16 +58,16 @@ pub struct RunConfig {
     pub upgrade_binary: Option<PathBuf>,
     /// Additional environment variables for the nodes.
     pub environment: Vec<(String, String)>,
-    /// The condition that ends a run.
+    /// Selects whether a test run continues to its end or stops at the first violated guarantee.
     pub stop_condition: StopCondition,
 }
 
-/// The condition that ends a run.
+/// Selects whether a test run continues to its end or stops at the first violated guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopCondition {
-    /// Stop when the duration has passed and every step has run.
+    /// Stop when the configured duration has passed and every step of the fault profile has run.
     Completed,
-    /// Stop as soon as the history contains an anomaly.
+    /// Stop as soon as the recorded events show that the cluster violated a guarantee.
     FirstViolation,
 }
 
@@ -75,7 +78,7 @@ pub struct RunResult {
     pub history: History,
     /// The results of checking the history.
     pub verdict: Verdict,
-    /// The workload's totals, or `None` if the workload failed.
+    /// The message counts of the test clients, or `None` if a client failed.
     pub report: Option<WorkloadReport>,
     /// The reason why the run was aborted, if it was.
     pub abort_reason: Option<String>,
@@ -83,7 +86,8 @@ pub struct RunResult {
 
 /// Receives progress updates during a run.
 pub trait ProgressListener {
-    /// Called when a new phase or fault starts.
+    /// Called when the test run starts a new phase or injects a fault, with a description to show
+    /// to the user.
     fn on_step(&mut self, description: &str);
     /// Called with the total number of messages accepted so far.
     fn on_accepted(&mut self, count: u64);
@@ -111,8 +115,8 @@ pub async fn run(
     }
     let started = Instant::now();
     let recorder = Recorder::new(started);
-    // Clients also try the spare node's address, which refuses connections unless that node has
-    // joined.
+    // If the profile adds a node, give that node's address to the clients from the start. The
+    // address refuses connections whenever the node is not a member.
     let spare_node = profile.has_joins().then(|| cluster.spare_node());
     let all_nodes: Vec<_> = cluster.nodes().iter().cloned().chain(spare_node).collect();
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
@@ -133,8 +137,8 @@ pub async fn run(
     };
     let mut abort_reason = runner.run_nemesis(stop).await.err();
     observer.stop().await;
-    // Do not wait for recovery after a violation, because the cluster may never become healthy
-    // again.
+    // If the run stopped at a violated guarantee, do not wait for the cluster to recover. It may
+    // never become healthy again.
     let failed_fast = runner.should_fail_fast();
     let mut is_healthy = !failed_fast;
     if is_healthy {
@@ -146,8 +150,8 @@ pub async fn run(
     abort_reason = abort_reason.or(bank.finish(is_healthy).await.err());
     let Runner { cluster, resource_limits, workload, recorder, listener, .. } = runner;
     listener.on_step("waiting for the remaining messages to be delivered");
-    // A failed recovery does not prove data loss, so missing messages still get the full drain
-    // timeout.
+    // Shorten the wait for undelivered messages only if a safety violation is certain. A node that
+    // failed to recover does not prove that data was lost.
     let is_violation_certain = failed_fast && checker::has_permanent_anomaly(&recorder.history());
     let drain_timeout = if is_violation_certain { FAIL_FAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
     let finished = workload.finish_with_timeout(drain_timeout).await;
@@ -233,12 +237,13 @@ async fn collect_final_state(
     compared.and(stopped)
 }
 
-/// The state of a run in progress.
+/// The cluster, clients and fault injector of a test run that is in progress.
 struct Runner<'a, W> {
     config: &'a RunConfig,
     nemesis: Nemesis,
     cluster: LocalCluster,
-    /// The limits on final resource usage, once the baseline has been sampled.
+    /// The limits on the nodes' resource usage at the end of the run. `None` until the usage before
+    /// the first fault has been measured.
     resource_limits: Option<UsageLimits>,
     workload: Workload,
     recorder: Recorder,
@@ -246,13 +251,15 @@ struct Runner<'a, W> {
 }
 
 impl<W: ProgressListener> Runner<'_, W> {
-    /// Returns `true` if the run should stop at the first violation and one has been found.
+    /// Returns `true` if the test run is configured to stop at the first violated guarantee, and a
+    /// violation has been found.
     fn should_fail_fast(&self) -> bool {
         self.config.stop_condition == StopCondition::FirstViolation
             && checker::has_anomaly_so_far(&self.recorder.history())
     }
 
-    /// Runs steps until the duration has passed and every step has run once.
+    /// Injects the faults of the profile, step by step, until the configured duration has passed
+    /// and every step has run once.
     async fn run_nemesis(&mut self, stop: &CancellationToken) -> Result<()> {
         let profile = &self.config.profile;
         self.listener.on_step("warming up");
@@ -271,7 +278,10 @@ impl<W: ProgressListener> Runner<'_, W> {
                 return Ok(());
             }
             if self.recorder.is_nearly_full() {
-                self.listener.on_step("ending the run early because the history is nearly full");
+                self.listener.on_step(
+                    "ending the run early because it has recorded nearly the maximum number of \
+                     events",
+                );
                 return Ok(());
             }
             let (index, mut rng) = schedule.next_step();
@@ -300,7 +310,8 @@ impl<W: ProgressListener> Runner<'_, W> {
                 let recovery = schedule::recovery_for(&fault);
                 let injection = self.inject(fault).await;
                 let is_active = !matches!(injection, InjectionResult::Skipped(_));
-                // Successive partitions replace each other, so a single recovery action is enough.
+                // Add each recovery action only once. Each partition replaces the previous one, so
+                // a single `Heal` ends them all.
                 let recovery =
                     recovery.filter(|recovery| is_active && !recoveries.contains(recovery));
                 recoveries.extend(recovery);
@@ -318,20 +329,23 @@ impl<W: ProgressListener> Runner<'_, W> {
         Ok(())
     }
 
-    /// Waits until the nodes have found and repaired injected corruption. A node is ready before
-    /// its scrub finishes, and the next fault could otherwise take out a second of 3 replicas.
+    /// Waits until the nodes have found and repaired the injected file corruption.
+    ///
+    /// A node reports ready before it has verified all its data. Without this wait, the next fault
+    /// could disable another replica while one of the 3 is still corrupt.
     async fn wait_for_repair(&mut self, nodes: &[u16]) -> Result<()> {
         self.listener.on_step("waiting for the corruption to be detected and repaired");
         if self.cluster.wait_for_scrub(nodes).await.is_err() {
-            // A node that finds corrupt state re-seeds itself and does not respond in the meantime.
+            // Wait until the cluster is healthy and try again. A node that finds corrupt state
+            // copies its data again from the leader, and does not respond during that time.
             self.cluster.wait_healthy(REPAIR_TIMEOUT).await?;
             self.cluster.wait_for_scrub(nodes).await?;
         }
         self.cluster.wait_healthy(REPAIR_TIMEOUT).await
     }
 
-    /// Copies a node's files, lets it run for `fault_duration` and kills it. The copy provides
-    /// the old content for a stale page.
+    /// Prepares a node for file corruption: copies its files, lets it run for `fault_duration` and
+    /// kills it. The fault can then use the copy to revert a page to its old content.
     async fn prepare_corruption(&mut self, node: u16, fault_duration: Duration) -> Result<()> {
         self.nemesis.snapshot_files(&self.cluster, node)?;
         self.wait(fault_duration).await;
@@ -360,10 +374,11 @@ impl<W: ProgressListener> Runner<'_, W> {
         self.workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await
     }
 
-    /// Ends all faults, waits until the cluster is healthy and stops the senders.
+    /// Ends all injected faults, waits until the cluster is healthy and stops the clients that send
+    /// messages.
     async fn heal_and_stop_sending(&mut self) -> Result<()> {
         let settled = self.inject(Fault::HealAll).await;
-        self.listener.on_step("waiting for in-flight sends to complete");
+        self.listener.on_step("waiting for senders to finish their current messages");
         self.workload.stop_sending().await?;
         match settled {
             InjectionResult::Installed(_) => Ok(()),

@@ -6,12 +6,14 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
 use crate::faults::{Fault, UnsyncedWrites};
 
-/// The order of steps. Each round runs all steps once, in shuffled order.
+/// The order in which the steps of a fault profile run. Each round runs all steps once, in shuffled
+/// order.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
     steps: usize,
     rng: SmallRng,
-    /// The steps left in this round, in reverse order.
+    /// The indexes of the profile steps that have not run yet in this round. The next step is the
+    /// last element.
     remaining: Vec<usize>,
     started: usize,
 }
@@ -22,7 +24,8 @@ impl Schedule {
         Self { steps, rng: SmallRng::seed_from_u64(seed), remaining: Vec::new(), started: 0 }
     }
 
-    /// Returns the index of the next step and the random number generator for its decisions.
+    /// Returns the index of the next profile step to run, and a random number generator for
+    /// choosing that step's targets.
     pub(super) fn next_step(&mut self) -> (usize, SmallRng) {
         if self.remaining.is_empty() {
             self.remaining = (0..self.steps).collect();
@@ -33,7 +36,7 @@ impl Schedule {
         (step, SmallRng::seed_from_u64(self.rng.random()))
     }
 
-    /// Returns `true` if every step has been started at least once.
+    /// Returns `true` if every step of the fault profile has been started at least once.
     pub(super) fn has_run_all_steps(&self) -> bool {
         self.started >= self.steps
     }
@@ -46,7 +49,7 @@ pub(super) struct NodePicker {
     pub(super) nodes: u16,
     /// The leader of the metadata group, if known.
     pub(super) leader: Option<u16>,
-    /// The nodes already targeted in this step.
+    /// The nodes that earlier faults in the current step of the profile have already targeted.
     pub(super) targeted: Vec<u16>,
     /// The node that joined in this step, if any.
     pub(super) joined: Option<u16>,
@@ -68,7 +71,8 @@ impl NodePicker {
                 1
             }
             NodeSelector::Leader => {
-                // Fall back to a random node if the leader is unknown or already targeted.
+                // Choose a random node instead if the leader is unknown, or if an earlier fault in
+                // this step already targets it.
                 let leader = self.leader.filter(|leader| candidates.contains(leader));
                 candidates = leader.or(candidates.first().copied()).into_iter().collect();
                 1
@@ -85,8 +89,8 @@ impl NodePicker {
     }
 }
 
-/// Resolves a specification to the faults to inject, in order. Most produce one fault, or none if
-/// no target node remains.
+/// Turns one fault entry of a profile into the concrete faults to inject, in order. Most entries
+/// produce one fault. An entry produces none if no node is left to target.
 pub(super) fn resolve_faults(
     spec: &FaultSpec,
     picker: &mut NodePicker,
@@ -99,7 +103,8 @@ pub(super) fn resolve_faults(
         FaultSpec::Slow { target, stopped_percent } => {
             Fault::Slow { nodes: choose(*target, rng), stopped_percent: *stopped_percent }
         }
-        // A wrong time server affects every node, and leaves them all available for other faults.
+        // A clock fault on all nodes simulates a wrong time server. Do not mark the nodes as
+        // targeted, so that other faults in the same step can still choose them.
         FaultSpec::Clock { target: NodeSelector::All, seconds } => {
             Fault::Clock { nodes: (1..=picker.nodes).collect(), seconds: *seconds }
         }
@@ -164,20 +169,23 @@ pub(super) fn resolve_faults(
     if fault.nodes().is_empty() { Vec::new() } else { vec![fault] }
 }
 
-/// Sorts recovery actions. Membership changes follow restarts, because they need all nodes running.
-/// A removed node rejoins before an added one leaves, so that enough nodes remain.
+/// Sorts recovery actions into the order in which they must run.
+///
+/// Restarts come before membership changes, which need all nodes to be running. A removed node
+/// rejoins before an added node leaves, so that the cluster always has enough nodes.
 pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
     recoveries.sort_by_key(|recovery| match recovery {
         Fault::Join { .. } => 1,
         Fault::Leave { .. } => 2,
-        // Nodes that were stopped in the same step start while their clocks are still wrong.
+        // Reset the clocks last, so that stopped nodes restart while their clocks are still wrong.
         Fault::ResetClocks { .. } => 3,
         _ => 0,
     });
     recoveries
 }
 
-/// Returns the recovery action that ends `fault`, or `None` if it needs none.
+/// Returns the recovery action that ends `fault`, such as a restart after a kill. Returns `None` if
+/// the fault needs no recovery.
 pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     match fault {
         Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
@@ -203,7 +211,8 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     }
 }
 
-/// Returns `true` if all of a step's faults are procedures that need no hold time afterward.
+/// Returns `true` if a step contains only upgrades, drains and restores. The test does not wait for
+/// the fault duration after these operations.
 pub(super) fn is_rolling(step: &Step) -> bool {
     step.faults.iter().all(|spec| {
         matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
@@ -288,8 +297,8 @@ fn isolate_each(nodes: &[u16], isolated: &[u16]) -> Vec<(u16, u16)> {
     pairs.filter(|(a, b)| is_cut(a, b)).collect()
 }
 
-/// Returns the cuts that leave each node connected only to its neighbors in `order`. A ring of 3
-/// would cut nothing, so 3 nodes form a chain.
+/// Returns the network links to block so that each node can reach only its neighbors in `order`. In
+/// a ring of 3 nodes all are neighbors, so 3 nodes form a chain instead.
 fn ring_cuts(order: &[u16]) -> Vec<(u16, u16)> {
     let count = order.len();
     let is_adjacent = |i: usize, j: usize| {
@@ -400,8 +409,8 @@ mod tests {
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Ring)[0] else {
                     panic!()
                 };
-                // With 5 nodes, each reaches 2 others. With 3, each end of the chain reaches only
-                // the middle node.
+                // Check the number of blocked links. In a ring of 5, each node cannot reach 2
+                // others. In a chain of 3, only the two ends cannot reach each other.
                 assert_eq!(cuts.len(), if nodes == 5 { 10 } else { 2 });
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Bridge)[0] else {
                     panic!()

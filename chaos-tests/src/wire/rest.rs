@@ -13,8 +13,8 @@ use super::{TlsMode, WireError};
 use crate::clock::unix_seconds;
 
 const TIMESTAMP_HEADER: &str = "x-mosa-timestamp";
-/// The maximum number of retries with the node's time after a clock skew rejection. The clock may
-/// jump again between attempts.
+/// The maximum number of retries after a node rejects a request's timestamp. Each retry uses the
+/// node's own time. One retry may not be enough, because the node's clock can jump again.
 const MAX_CLOCK_SKEW_RETRIES: usize = 2;
 
 /// An HTTP response whose body has not been parsed.
@@ -216,16 +216,16 @@ impl RestClient {
         request: Request<Full<Bytes>>,
         request_timeout: Duration,
     ) -> Result<RawResponse, WireError> {
-        // Take the connection while it is in use, so that a canceled or failed request cannot leave
-        // it half used.
+        // Move the connection out of `self` during the request. If the request fails or is
+        // canceled, the connection is dropped and is not reused in an unknown state.
         let mut connection = self.connection.take();
         let exchange = async {
             if connection.as_ref().is_none_or(http1::SendRequest::is_closed) {
                 connection = Some(connect(self.node, &self.tls).await?);
             }
             let connection = connection.as_mut().expect("the connection was just opened");
-            // A failure here means that the server closed the idle connection before the request
-            // was sent.
+            // If the connection is not ready, the server closed it while it was idle. The request
+            // has not been sent, so report `NotConnected`.
             connection
                 .ready()
                 .await
@@ -289,8 +289,8 @@ async fn connect(
     let stream = tls.connect(node, None).await.map_err(WireError::NotConnected)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(WireError::Http)?;
-    // The task ends when the sender is dropped or the server disconnects. Its errors surface
-    // through requests.
+    // Spawn the task that drives the HTTP connection. It ends when `sender` is dropped or the
+    // server disconnects. Connection errors are returned by the requests.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -1,5 +1,5 @@
-//! A MOSA WebSocket client that acknowledges messages explicitly or, like a stock client, only with
-//! Pongs.
+//! A MOSA WebSocket client. It acknowledges messages either with `ack` frames or, like an
+//! unmodified MOSA client, only by replying to Pings.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -30,7 +30,8 @@ const WRITE_BUFFER_BYTES: usize = 32 * 1024;
 /// The way in which a device acknowledges messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckMode {
-    /// Acknowledge implicitly, through the Pongs that the WebSocket library sends.
+    /// Send no `ack` frames. The relay treats the WebSocket library's automatic Pong replies as
+    /// acknowledgements.
     Pong,
     /// Acknowledge explicitly with `ack` frames.
     Explicit,
@@ -102,16 +103,16 @@ pub enum ServerFrame {
         /// The id of the accepted message.
         message_id: String,
     },
-    /// A range of sequence numbers that will never be delivered.
+    /// A notice that the relay will never deliver the messages in a range of sequence numbers.
     Skipped {
         /// The priority of the range, from 0 to 3.
         priority: u8,
-        /// The first skipped sequence number.
+        /// The first sequence number in the range that the relay will never deliver.
         from: u64,
         /// The last skipped sequence number.
         to: u64,
     },
-    /// Any other frame, including errors.
+    /// A server frame of any other type, such as an error, kept as raw JSON.
     Other(Value),
 }
 
@@ -189,7 +190,8 @@ impl WsClient {
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
             .write_buffer_size(WRITE_BUFFER_BYTES);
-        // The stream already handles TLS, so the URI's scheme does not matter.
+        // Use `ws://` even with TLS. The underlying stream already handles TLS, so the URI's scheme
+        // has no effect.
         let uri = format!("ws://{}/ws", dial.node);
         let (stream, _) = client_async_with_config(uri, transport, Some(config)).await?;
         Ok(Self { stream })

@@ -14,9 +14,10 @@ use crate::{
     wire::{AckMode, Device, DialOptions, ServerFrame, WireError, WsClient, register},
 };
 
-/// The interval between a stream's frames, which gives 10% of the frame rate of speech.
+/// The interval between the frames of a simulated live audio stream. The resulting frame rate is
+/// 10% of that of real speech.
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
-/// The time without frames after which a receiver switches to another node.
+/// The receiver of a live audio stream switches to another node if no frame arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff before connecting to the next node.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
@@ -49,13 +50,15 @@ impl LiveStream {
         loop {
             *count += 1;
             let frame = MessageNumber(u64::from(self.process) << 32 | *count);
-            // Record the frame before sending it, because it may be received before `send` returns.
+            // Record the audio frame in the history before sending it. Otherwise, its arrival could
+            // be recorded first.
             let sent = Operation::SendLive { mailbox: self.mailbox, frame };
             self.recorder.record(self.process, Phase::Ok, sent);
             let frame = json!({"type": "audio_stream", "recipient_id": self.to.id,
                 "id": self.generator.message_id(frame), "data": self.generator.content(frame)});
             socket.send(&frame).await?;
-            // Incoming frames are only Pings or notices that the recipient is offline.
+            // Discard incoming frames until the next audio frame is due. A sender receives only
+            // Pings and notices that the recipient is offline.
             if let Ok(Err(error)) =
                 timeout(FRAME_INTERVAL, self.discard_incoming(&mut socket)).await
             {
@@ -103,7 +106,8 @@ impl LiveStream {
     }
 }
 
-/// Registers devices one at a time, and tries each new API key on every node.
+/// A test client that registers devices one at a time, and checks that every node accepts each new
+/// API key.
 #[derive(Debug)]
 pub(super) struct RegistrationWorkload {
     pub(super) process: u32,

@@ -1,8 +1,10 @@
-//! Bank workload, which tests transfers between entities.
+//! A workload that tests transfers of message credits between shards, similar to Jepsen's bank
+//! test.
 //!
-//! Web users send messages to unknown radios. Each message debits the account's plan and goes to
-//! the radio's entity, which is usually in another shard. That entity rejects it, and the account
-//! is refunded. Every account must therefore end with its initial balance.
+//! Web users send messages to unknown radios. Each message costs the user's account one credit, and
+//! goes to the radio's entity (its replicated record), which is usually in another shard. That
+//! entity rejects the message, and the credit is refunded. Every account must therefore end with
+//! its initial balance.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -22,19 +24,21 @@ use crate::history::{Balance, NEMESIS_PROCESS, Operation, Phase, Recorder};
 /// The setting that gives every account a plan with 1,000 messages.
 pub(crate) const PLANS_SETTING: (&str, &str) =
     ("HELIOGRAPH_MESH__PLANS", "[{name=\"chaos\",messages=1000,api=true}]");
-/// The number of concurrently active accounts, which spread over several shards.
+/// The number of user accounts that spend message credits at the same time. The accounts fall into
+/// several shards.
 const CONCURRENT_ACCOUNTS: u32 = 6;
-/// The maximum number of messages in one request, each to a different radio.
+/// The maximum number of messages that a web user sends in one request. Each message goes to a
+/// different radio.
 const MAX_UNITS: u32 = 8;
-/// The interval between an account's requests.
+/// The interval between two requests in which the same account spends message credits.
 const SPEND_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of requests after which an account is replaced, because each retains only 10,000
-/// messages.
+/// The number of requests after which a test client switches to a new account. This is needed
+/// because an account keeps only 10,000 messages.
 const ROUNDS_PER_ACCOUNT: u32 = 1_000;
-/// Maximum time for all refunds to arrive once the cluster is healthy.
+/// Maximum time for all spent message credits to be refunded once the cluster is healthy.
 const REFUND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The running clients of the bank workload.
+/// The running test clients that spend message credits and expect each credit to be refunded.
 #[derive(Debug)]
 pub struct BankWorkload {
     recorder: Recorder,
@@ -43,7 +47,7 @@ pub struct BankWorkload {
 }
 
 impl BankWorkload {
-    /// Starts the workload, rotating requests through `nodes`.
+    /// Starts the clients that spend message credits. Their requests go to each of `nodes` in turn.
     pub fn spawn(nodes: &[SocketAddr], recorder: &Recorder) -> Self {
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         for first in 0..CONCURRENT_ACCOUNTS {
@@ -112,11 +116,12 @@ async fn spend(
     Ok(accounts)
 }
 
-/// Sends `units` messages in one atomic request, retrying until it completes. The message ids make
-/// retries idempotent.
+/// Sends `units` messages in one atomic request, and retries until the request completes. Retries
+/// use the same message ids, so they cannot create duplicates.
 async fn send_batch(user: &WebUser, round: u32, units: u32) -> Result<()> {
     let message = |unit| {
-        // Avoid node numbers 0 to 3 and the highest number, which are reserved.
+        // Choose a random radio number. The range excludes 0 to 3 and the highest number, which
+        // Meshtastic reserves.
         let radio = rand::rng().random_range(1 << 16..1_u32 << 31);
         json!({ "target_node_id": format!("!{radio:08x}"), "message_id": format!("{round}-{unit}"), "text": "?" })
     };
@@ -135,7 +140,8 @@ async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
     };
     let (initial, remaining) =
         (number(&subscription["plan"]["messages"])?, number(&subscription["messages_left"])?);
-    // Each message counts as one change when it is debited and another when it is refunded.
+    // The account's list of changes counts each message twice: once when it is charged and once
+    // when it is refunded. So the refunds are the changes minus the charges.
     let (mut debited, mut changes) = (0, 0);
     loop {
         let page = user.get(&format!("messages/changes?after={changes}")).await?;
@@ -151,6 +157,8 @@ async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
             });
         }
         debited += messages.len() as u64;
-        changes = page["after"].as_u64().context("the page of changes has no `after` cursor")?;
+        changes = page["after"]
+            .as_u64()
+            .context("the response from `messages/changes` has no `after` cursor")?;
     }
 }

@@ -9,10 +9,12 @@ use crate::history::MessageNumber;
 
 /// The minimum content size in bytes, which is that of an encrypted one-word message.
 const MIN_CONTENT_BYTES: usize = 32;
-/// The maximum content size of an ordinary message in bytes, which is that of a long text.
+/// The maximum content size of an ordinary test message, in bytes. It is about the size of a long
+/// text message.
 const MAX_CONTENT_BYTES: usize = 700;
 
-/// One in this many messages is large enough to be stored as a blob, like a photo.
+/// One in this many test messages is as large as a photo. The relay stores such a message outside
+/// the Raft log, as a blob.
 const MESSAGES_PER_BLOB: u32 = 40;
 /// The range of content sizes for blob messages, in bytes.
 const BLOB_BYTES: RangeInclusive<usize> = 64 * 1024..=256 * 1024;
@@ -43,7 +45,8 @@ impl MessageGenerator {
     pub fn parse_id(&self, id: &str) -> Option<MessageNumber> {
         let hex = id.strip_prefix(self.run_id.as_str())?.strip_prefix('-')?;
         let number = MessageNumber(u64::from_str_radix(hex, 16).ok()?);
-        // Accept only the exact spelling that was sent, for example without leading zeros.
+        // Accept the id only if it is exactly the string that this generator creates. For example,
+        // reject a number with leading zeros.
         (self.message_id(number) == id).then_some(number)
     }
 
@@ -59,7 +62,8 @@ impl MessageGenerator {
         BASE64.encode(bytes)
     }
 
-    /// Returns a message number whose content is large enough to be stored as a blob.
+    /// Returns the number of a test message that is large enough for the relay to store it outside
+    /// the Raft log, as a blob.
     pub fn blob_message(number: u32) -> MessageNumber {
         MessageNumber(u64::from(number) << 32 | u64::from(MESSAGES_PER_BLOB - 1))
     }
@@ -75,8 +79,9 @@ impl MessageGenerator {
     }
 }
 
-/// Returns `true` if the message has blob-sized content. A sender's first messages never do,
-/// because a new cluster accepts blobs only after all nodes have announced support.
+/// Returns `true` if this test message is large enough to be stored outside the Raft log, as a
+/// blob. A sender's first messages are always small, because a new cluster accepts blobs only after
+/// all nodes have announced support for them.
 fn is_blob(message: MessageNumber) -> bool {
     let count = message.0 as u32;
     count % MESSAGES_PER_BLOB == MESSAGES_PER_BLOB - 1

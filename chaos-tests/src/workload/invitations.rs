@@ -1,8 +1,8 @@
-//! Invitation workload, which tests messages between entities.
+//! A workload that tests the cluster's internal messages between shards by creating invitations.
 //!
-//! An operator creates invitations during the faults. Each is an entity that notifies the
-//! invitation list, usually in another shard, when it is created and when it expires. These
-//! notifications must arrive exactly once and in order.
+//! An operator creates invitations while faults are injected. Each invitation is an entity (a
+//! replicated record). It notifies the list of invitations when it is created and when it expires.
+//! The list is usually in another shard. The notifications must arrive exactly once and in order.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -21,20 +21,23 @@ use crate::{
     wire::WireError,
 };
 
-/// The interval between invitations.
+/// The interval at which the test creates invitations through the admin API.
 const INVITE_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of one admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The lifetime in seconds of an invitation that should expire before the run ends.
+/// The lifetime in seconds of a test invitation that should expire before the test run ends.
 const SHORT_TTL_SECONDS: u64 = 3;
-/// The lifetime in seconds of an invitation that should outlive the run.
+/// The lifetime in seconds of a test invitation that should still be valid when the test run ends.
 const LONG_TTL_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// The maximum number of long-lived invitations. The list returns at most 1,000 entries.
+/// The maximum number of test invitations that stay valid for the whole run. The admin API lists at
+/// most 1,000 invitations.
 const MAX_LONG_LIVED: u32 = 400;
-/// Maximum time for the list to converge once the cluster is healthy.
+/// Maximum time, once the cluster is healthy, until the list of invitations contains exactly the
+/// expected invitations.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The running client of the invitation workload.
+/// The running test client that creates invitations through the admin API, to test messages between
+/// shards.
 #[derive(Debug)]
 pub struct InvitationWorkload {
     admins: Vec<SocketAddr>,
@@ -46,7 +49,7 @@ pub struct InvitationWorkload {
 }
 
 impl InvitationWorkload {
-    /// Starts the workload, rotating requests through the admin addresses.
+    /// Starts creating invitations. Requests go to each of the admin API addresses in turn.
     pub fn spawn(admins: &[SocketAddr], recorder: &Recorder) -> Self {
         let (admins, recorder) = (admins.to_vec(), recorder.clone());
         let stop = CancellationToken::new();
@@ -54,8 +57,8 @@ impl InvitationWorkload {
         Self { admins, recorder, stop, task }
     }
 
-    /// Stops the workload. If the cluster is healthy, records the invitation list once it has
-    /// converged or a timeout has passed.
+    /// Stops creating invitations. If the cluster is healthy, waits until the list of invitations
+    /// has the expected content or a timeout passes, and records the list.
     ///
     /// # Errors
     /// Returns an error if the client task failed or no node returns the list.
@@ -110,7 +113,8 @@ async fn create_invitations(
             Err(WireError::NotConnected(_)) => Phase::Fail,
             _ => Phase::Unknown,
         };
-        // A short-lived invitation must be gone at the end, whatever the outcome of its request.
+        // Remember whether the invitation must be listed at the end. A short-lived invitation must
+        // be absent, even if the outcome of its creation is unknown.
         if phase == Phase::Ok || !outlives_run {
             expected.insert(invitation, outlives_run);
         }

@@ -28,17 +28,20 @@ struct State {
     delivered: HashSet<MessageNumber>,
     /// Messages that were accepted but have not been delivered.
     undelivered: HashSet<MessageNumber>,
-    /// Rejections of valid requests, which a correct relay never returns.
+    /// The error responses that the relay returned to valid requests. Any entry indicates a bug in
+    /// the relay.
     rejections: Vec<String>,
     resumed: ResumeCounts,
 }
 
-/// Counts how often the client library resumed a connection on another node.
+/// Counts how often the client library moved a connection to another node, by the way in which it
+/// authenticated there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResumeCounts {
-    /// Resumptions with a ticket issued by the previous node.
+    /// The number of reconnections that authenticated with a resumption ticket, a token issued by
+    /// the previous node.
     pub by_ticket: u64,
-    /// Resumptions with the API key.
+    /// The number of reconnections that authenticated with the device's API key.
     pub by_key: u64,
 }
 
@@ -125,8 +128,9 @@ impl Progress {
         }
     }
 
-    /// Waits until all accepted messages are delivered, or until none has arrived for
-    /// `idle_timeout`. Returns the number still undelivered, which the checker evaluates.
+    /// Waits until all accepted messages are delivered, or until no new message has been delivered
+    /// for `idle_timeout`. Returns the number of undelivered messages. The checker decides later
+    /// whether they were lost.
     pub(super) async fn wait_until_drained(&self, idle_timeout: Duration) -> usize {
         let mut min_undelivered = usize::MAX;
         let mut deadline = Instant::now() + idle_timeout;
@@ -136,7 +140,8 @@ impl Progress {
             changed.as_mut().enable();
             let undelivered = self.undelivered_count();
             if undelivered < min_undelivered {
-                // Only a new delivery extends the deadline. Redeliveries do not.
+                // Extend the deadline only when the number of undelivered messages falls. A
+                // repeated delivery of the same message does not extend it.
                 min_undelivered = undelivered;
                 deadline = Instant::now() + idle_timeout;
             }

@@ -29,30 +29,36 @@ use crate::{
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one setup request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The mailbox number of the first live stream, well above those of the real mailboxes.
+/// The number that identifies the recipient of the first live audio stream in the history. It is
+/// far above the numbers of real mailboxes, so they never collide.
 const FIRST_STREAM_MAILBOX: u32 = 1_000_000;
-/// The time without new deliveries after which the drain ends. It exceeds an election plus a
-/// recipient's idle timeout.
+/// At the end of a test, the workload stops waiting for messages if none has been delivered for
+/// this long. It exceeds the time for a Raft election plus the time until an idle recipient
+/// switches nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time for acknowledgements to take effect after the drain. Pong acknowledgements are the
-/// slowest, because they wait for the server's Ping.
+/// Maximum time for mailboxes to become empty after all messages were delivered. Recipients that
+/// acknowledge with WebSocket Pongs are the slowest, because they must wait for the server's Ping.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between setup retries and between reads of a mailbox that is not yet empty.
+/// The interval between retries of setup requests. It is also the interval between checks of
+/// whether a mailbox has become empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The send interval during an overload. It is so short that only response time limits the rate.
+/// The interval between one sender's messages during an overload fault. It is so short that only
+/// the relay's response time limits the rate.
 const OVERLOAD_SEND_INTERVAL: Duration = Duration::from_millis(1);
-/// The send modes, assigned to senders round-robin.
+/// The ways of sending messages, which are assigned to the senders in turn.
 const TRANSPORTS: [SendMode; 3] = [SendMode::Rest, SendMode::WebSocket, SendMode::Sdk];
-/// The receive modes, assigned to mailboxes round-robin.
+/// The ways of reading and acknowledging messages, which are assigned to the mailboxes in turn.
 const RECEIVE_MODES: [ReceiveMode; 4] =
     [ReceiveMode::ExplicitAck, ReceiveMode::Polling, ReceiveMode::PongAck, ReceiveMode::Sdk];
 
-/// The size and pace of a workload.
+/// The number of test clients and the rate at which they send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkloadConfig {
-    /// The number of mailboxes, divided evenly among the 4 receive modes.
+    /// The number of mailboxes. Each recipient reads and acknowledges messages in one of 4 ways,
+    /// and each way gets an equal share of the mailboxes.
     pub mailboxes: u32,
-    /// The number of senders per mailbox. Senders are divided evenly among the 3 send modes.
+    /// The number of senders per mailbox. The senders are divided evenly among REST, WebSocket and
+    /// the client library.
     pub senders: u32,
     /// The minimum interval between a sender's messages.
     pub send_interval: Duration,
@@ -62,8 +68,8 @@ pub struct WorkloadConfig {
     pub streams: u32,
     /// The number of background device registrations per second.
     pub registrations: u32,
-    /// The number of large messages sent to devices that never read them, so that blob chunks stay
-    /// on disk.
+    /// The number of large messages to send to devices that never read them. They keep blob files
+    /// on the nodes' disks during the test.
     pub parked_blobs: u32,
 }
 
@@ -83,7 +89,7 @@ impl WorkloadConfig {
     }
 }
 
-/// The totals of a finished workload.
+/// The message and reconnection counts of the test clients, after they have finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadReport {
     /// The number of accepted messages.
@@ -108,14 +114,15 @@ pub struct Workload {
     recipients: JoinSet<()>,
     /// The live stream and registration tasks.
     background: JoinSet<()>,
-    /// The additional senders of an overload fault.
+    /// The tasks of the extra senders that an overload fault has started.
     overload: JoinSet<()>,
     stop_senders: CancellationToken,
     stop_overload: CancellationToken,
     stop_recipients: CancellationToken,
     generator: MessageGenerator,
     config: WorkloadConfig,
-    /// The process number of the next client. Process 0 is the nemesis.
+    /// The number that will identify the next test client in the history. Number 0 is reserved for
+    /// the fault injector.
     next_process: u32,
 }
 
@@ -147,7 +154,8 @@ impl Workload {
             next_process: 1,
         };
         let read_ids = Arc::new(ReadIdAllocator::default());
-        // Register concurrently, because each registration takes about 1 s on slow disks.
+        // Register the devices concurrently, because each registration takes about 1 s on slow
+        // disks.
         let owners = workload.register_devices("to", 0..config.mailboxes).await?;
         let mut senders =
             workload.register_senders(config.mailboxes * config.senders).await?.into_iter();
@@ -190,7 +198,8 @@ impl Workload {
         self.progress.accepted_total()
     }
 
-    /// Sends a large message to a device that never reads it, so that its blob stays stored.
+    /// Sends a large message to a device that never reads it, so that the nodes keep the message's
+    /// blob files on disk.
     async fn park_blob(&self, number: u32) -> Result<()> {
         let (_, sender) =
             self.mailboxes.first().context("sending a blob requires at least one mailbox")?;
@@ -204,7 +213,8 @@ impl Workload {
         let mut rest = sender.rest_client(self.nodes[0]);
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {
-            // Retry, because a new cluster does not accept blobs immediately.
+            // Retry sending the large message, because a new cluster does not accept large messages
+            // (blobs) immediately.
             let response = rest.post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await;
             if matches!(&response, Ok(reply) if reply.status == StatusCode::ACCEPTED) {
                 return Ok(());
@@ -354,7 +364,7 @@ impl Workload {
                 Err(
                     WireError::UnexpectedResponse { status: 503 | 429, .. } | WireError::Timeout,
                 ) => {}
-                // The node is down, so try the next one.
+                // This node is down, so retry the registration on the next node.
                 Err(WireError::NotConnected(_)) => node_index += 1,
                 Err(error) => return Err(error).context("cannot register a device"),
             }

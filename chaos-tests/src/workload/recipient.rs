@@ -29,26 +29,30 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_WAIT_SECONDS: u64 = 2;
 /// The maximum number of messages per poll.
 const POLL_LIMIT: usize = 100;
-/// The time without a new message after which pending acknowledgements are sent.
+/// A recipient acknowledges the messages that it has received once no new message has arrived for
+/// this long.
 pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
 /// The maximum number of messages in one acknowledgement.
 const MAX_ACK_BATCH: u32 = 16;
-/// The time without frames after which a recipient switches nodes, as a stock client does on a
-/// half-open connection.
+/// A recipient switches to another node if no frame arrives for this long. An unmodified MOSA
+/// client does the same when its connection is half open.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff before connecting to the next node.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(30);
-/// The interval at which a stock client acknowledges its retained messages. It is long enough for
-/// faults to hit retained messages, and short enough not to delay the end of a run.
+/// The interval at which a recipient acknowledges retained messages over REST. A message is
+/// retained if only an early WebSocket Pong has confirmed it, so the relay still stores it.
+///
+/// The interval is long enough for faults to affect retained messages, and short enough not to
+/// delay the end of a run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The way in which a recipient reads and acknowledges messages.
+/// The way in which a test recipient reads its mailbox and acknowledges the messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiveMode {
     /// Reads over WebSocket and acknowledges with `ack` frames.
     ExplicitAck,
-    /// Reads over WebSocket like a stock client, which only replies to Pings. Acknowledges retained
-    /// messages over REST.
+    /// Reads over WebSocket and only replies to Pings, like an unmodified MOSA client. Uses REST to
+    /// acknowledge any messages that the relay still stores after the Pong.
     PongAck,
     /// Polls and acknowledges over REST.
     Polling,
@@ -57,7 +61,8 @@ pub(super) enum ReceiveMode {
     Sdk,
 }
 
-/// Allocates a unique id for each read in a run.
+/// Allocates a unique id for each session of reading a mailbox (a WebSocket connection or a REST
+/// request) in a test run.
 #[derive(Debug, Default)]
 pub(super) struct ReadIdAllocator(AtomicU64);
 
@@ -92,15 +97,17 @@ impl Recipient {
         }
     }
 
-    /// Acknowledges the messages that REST still returns after an early Pong.
+    /// Periodically acknowledges messages over REST. The relay keeps a message if only an early
+    /// WebSocket Pong has confirmed it, and REST still returns that message.
     ///
-    /// Only messages that arrived over WebSocket are acknowledged, so a message that is never
-    /// pushed is still reported as lost.
+    /// Only messages that already arrived over WebSocket are acknowledged. A message that the relay
+    /// never pushes is therefore still reported as lost.
     async fn sweep_retained(&self) {
         for node in self.nodes.iter().cycle() {
             sleep(SWEEP_INTERVAL).await;
             let mut rest = self.device.rest_client(*node);
-            // After a failure, the next round uses the next node.
+            // Fetch and acknowledge the messages page by page. If a request fails, the outer loop
+            // continues with the next node.
             while let Ok(mut messages) = fetch_pending(&mut rest, &self.device.id, 0).await {
                 let is_last_page = messages.len() < POLL_LIMIT;
                 messages.retain(|message| {
@@ -122,8 +129,8 @@ impl Recipient {
         for node_index in start.. {
             let node = self.nodes[node_index % self.nodes.len()];
             let session = async {
-                // Try the next node however the read ends. The checkers detect any lost or
-                // duplicated messages.
+                // Continue with the next node whether reading succeeded or failed. The checkers
+                // detect any lost or duplicated messages.
                 let _result: Result<(), WireError> = match self.mode {
                     ReceiveMode::Polling => self.poll(node).await,
                     ReceiveMode::ExplicitAck => self.receive_ws(node, AckMode::Explicit).await,
@@ -140,8 +147,8 @@ impl Recipient {
         }
     }
 
-    /// Returns the number of messages per acknowledgement. It is small enough that the recipient
-    /// acknowledges before switching nodes, so a backlog always shrinks.
+    /// Returns the number of messages to acknowledge at once. It is small enough that the recipient
+    /// acknowledges some messages before each switch to another node, so it always makes progress.
     pub(super) fn ack_batch_size(&self) -> usize {
         (self.messages_per_node / 2).clamp(1, MAX_ACK_BATCH) as usize
     }
@@ -181,7 +188,8 @@ impl Recipient {
                 }
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // Pongs have already confirmed everything received before this pause.
+                // No frame arrived before the timeout, and Pongs have already confirmed all earlier
+                // messages. Switch to the next node.
                 Err(_) if mode == AckMode::Pong && should_switch => return Ok(()),
                 Err(_) if unacknowledged.is_empty() => return Err(WireError::Timeout),
                 Err(_) => {
@@ -193,8 +201,8 @@ impl Recipient {
                 self.acknowledge_ws(&mut socket, &mut unacknowledged).await?;
             }
             if received >= self.messages_per_node && mode == AckMode::Explicit {
-                // Disconnect abruptly on purpose. The next node must redeliver any unacknowledged
-                // messages.
+                // Drop the connection abruptly on purpose, to test that the next node redelivers
+                // any unacknowledged messages.
                 return Ok(());
             }
         }
@@ -206,8 +214,8 @@ impl Recipient {
         ids: &mut Vec<String>,
     ) -> Result<(), WireError> {
         let messages = ids.iter().filter_map(|id| self.generator.parse_id(id)).collect();
-        // The server does not confirm `ack` frames, so the operation never completes in the
-        // history.
+        // Record only the start of the acknowledgement. The server does not confirm `ack` frames,
+        // so the outcome is never known.
         let operation = Operation::Acknowledge { mailbox: self.mailbox, messages };
         self.recorder.record(self.process, Phase::Invoke, operation);
         let frame = json!({"type": "ack", "message_ids": std::mem::take(ids)});
@@ -259,8 +267,8 @@ impl Recipient {
         let delivery = Operation::Deliver {
             mailbox: self.mailbox,
             read_id,
-            // Record an invalid priority as an impossible level, so that the checker reports a
-            // misdelivery.
+            // If the priority is invalid, record a level that no message has. The checker then
+            // reports that the message was delivered with the wrong priority.
             priority: received.priority_level().unwrap_or(u8::MAX),
             seq: received.seq,
             message,
@@ -291,7 +299,8 @@ impl Recipient {
     fn record_rejection(&self, error: &WireError) {
         if let WireError::UnexpectedResponse { status, body } = error {
             let is_rejection = (400..500).contains(status) && *status != 429;
-            // An authentication that failed for lack of a quorum does not count as a rejection.
+            // Record authentication errors as wrongly rejected requests, except for `unavailable`.
+            // That code only means that the cluster had no quorum.
             if is_rejection || body["type"] == "auth_error" && body["code"] != "unavailable" {
                 self.progress.record_rejection(format!("read: {status} {body}"));
             }

@@ -60,7 +60,8 @@ impl Sender {
                 if !error.is_retryable() {
                     self.progress.record_rejection(format!("client library send: {error}"));
                 }
-                // An earlier attempt may have been accepted.
+                // Report the outcome as unknown, because the relay may have accepted an earlier
+                // attempt to send this message.
                 Some(Phase::Unknown)
             }
         }
@@ -68,7 +69,8 @@ impl Sender {
 }
 
 impl Recipient {
-    /// Receives messages with the client library and acknowledges them by sequence number.
+    /// Receives messages with Heliograph's client library, and acknowledges each by its sequence
+    /// number.
     pub(super) async fn receive_with_sdk(&self, node: SocketAddr) -> Result<(), WireError> {
         let read_id = self.start_read();
         let connection = new_client(node, &self.device.api_key).connect(AckMode::Explicit).await;

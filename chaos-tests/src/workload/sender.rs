@@ -70,8 +70,8 @@ impl Sender {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for count in 0u32.. {
             tokio::select! {
-                // Check for cancellation first, so that a tick that is always ready cannot starve
-                // it.
+                // Check for cancellation before the timer. Otherwise, a timer that is always ready
+                // could keep the sender from stopping.
                 biased;
                 () = stop.cancelled() => return,
                 _ = tick.tick() => {}
@@ -140,7 +140,8 @@ struct NodeConnection<'a> {
 
 impl<'a> NodeConnection<'a> {
     fn new(sender: &'a Sender) -> Self {
-        // Spread the senders over the nodes from the start.
+        // Start each sender on a node that depends on its number, so that the senders are spread
+        // over all nodes.
         let node_index = sender.process as usize % sender.nodes.len();
         Self {
             sender,
@@ -182,7 +183,8 @@ impl<'a> NodeConnection<'a> {
     }
 
     async fn attempt_ws(&mut self, body: &Value) -> Result<AttemptOutcome, WireError> {
-        // Take the socket while it is in use, so that a canceled attempt cannot leave it half used.
+        // Move the socket out of `self` during the attempt. If the attempt is canceled, the socket
+        // is dropped and is not reused in an unknown state.
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => match self.connect().await {
@@ -208,7 +210,7 @@ impl<'a> NodeConnection<'a> {
                     self.socket = Some(socket);
                     return Ok(classify_error(&response));
                 }
-                // Ignore other frames while waiting for the response.
+                // Ignore any other frame, and keep waiting for the response to this message.
                 _ => {}
             }
         }

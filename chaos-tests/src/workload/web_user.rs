@@ -13,7 +13,7 @@ use tokio::{
 
 /// The timeout of one request. The response to a message can wait up to 3 s for the radio's node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// The total time for which a request is retried.
+/// The total time for which a web user retries a failed request before returning an error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The backoff between attempts, unless the server requests another delay.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -31,7 +31,8 @@ pub struct WebUser {
 pub fn terminal_error(error: &ClientError) -> Option<&ApiError> {
     let ClientError::Rejected(api_error) = error else { return None };
     let is_full = ["node_rate_limited", "node_queue_full"].contains(&api_error.code.as_str());
-    // `node_unknown` is retried, because a gateway may not have heard from the radio yet.
+    // Retry after `node_unknown` (an unknown radio), because a gateway may not have received a
+    // packet from that radio yet.
     let is_terminal = is_full || !api_error.is_retryable() && api_error.code != "node_unknown";
     is_terminal.then_some(api_error)
 }
@@ -105,7 +106,8 @@ impl WebUser {
     }
 }
 
-/// The current node and deadline of a request that is being retried.
+/// The state of a web user's request across retries: the cluster node to try next, and the
+/// deadline.
 struct RetryState<'a> {
     user: &'a WebUser,
     node_index: usize,
@@ -124,8 +126,8 @@ impl<'a> RetryState<'a> {
         session.get_or_try_init(|| MeshUser::sign_in(client.clone(), secret, name)).await
     }
 
-    /// Returns the response on success. After a retryable error, backs off, moves to the next node
-    /// and returns `None`.
+    /// Handles the result of one attempt of a request. Returns the response if it succeeded. After
+    /// a retryable error, waits, selects the next node and returns `None`.
     async fn handle_result<T>(&mut self, response: Result<T, ClientError>) -> Result<Option<T>> {
         let error = match response {
             Ok(response) => return Ok(Some(response)),

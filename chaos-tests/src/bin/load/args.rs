@@ -140,7 +140,7 @@ pub(crate) enum Command {
         /// Number of messages in the large backlog
         #[arg(long, default_value_t = 1_000_000)]
         messages: u64,
-        /// Number of messages in the small backlog, which is the baseline
+        /// Number of stored messages in the small backlog, which the large backlog is compared with
         #[arg(long, default_value_t = 1_000)]
         baseline: u64,
         /// Number of mailboxes that hold the backlog. The load uses other mailboxes
@@ -187,13 +187,14 @@ pub(crate) enum Command {
     /// Compare entities with messages: sequential and concurrent write rates, memory use and
     /// startup time
     Entities {
-        /// Number of concurrent updates, each to a different entity
+        /// Number of concurrent updates, each to a different user account
         #[arg(long, alias = "at-once", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
         concurrency: u32,
         /// Duration of each load run in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
-        /// Number of entities to store, and also of messages. Use 0 to measure only rates
+        /// Number of entities (user accounts) to store. The same number of messages is stored for
+        /// comparison. Use 0 to measure only write rates
         #[arg(long, alias = "kept", default_value_t = 1_000_000)]
         stored_count: u64,
         /// Number of node restarts to time for each kind of data
@@ -203,8 +204,8 @@ pub(crate) enum Command {
     /// Compare Mosaic record submissions with messages, and time author queries over 1,000 records
     /// and over all
     Records {
-        /// Number of concurrent submissions. Measured with 12 authors, and with a different author
-        /// for each
+        /// Number of concurrent record submissions. Measured twice: with 12 authors in total, and
+        /// with one author per concurrent submission
         #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
         in_flight: u32,
         /// Total number of records to submit
@@ -226,7 +227,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct SuiteArgs {
-    /// Comma-separated parts of the suite to run
+    /// Comma-separated groups of benchmarks to run
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = SuitePart::ALL)]
     parts: Vec<SuitePart>,
     /// Number of runs of each benchmark. The median is reported

@@ -7,8 +7,8 @@ use crate::{
     history::{History, MailboxNumber, MessageNumber, Operation, Phase},
 };
 
-/// Checks that each message was accepted or definitely rejected before its sender gave up. Senders
-/// retry for longer than any fault lasts. Counts completed sends.
+/// Checks that the relay accepted or definitely rejected each message before its sender stopped
+/// retrying. Senders retry for longer than any fault lasts. The result counts the completed sends.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("completion");
     let mut in_flight: BTreeMap<MessageNumber, MailboxNumber> = BTreeMap::new();
@@ -19,7 +19,7 @@ pub fn check(history: &History) -> CheckResult {
             Phase::Ok | Phase::Fail => {
                 result.checked_count += u64::from(in_flight.remove(message).is_some())
             }
-            // A send with an unknown outcome stays in flight.
+            // A send with an unknown outcome has not completed, so keep it in `in_flight`.
             Phase::Unknown => {}
         }
     }

@@ -1,9 +1,9 @@
-//! Checks that the status is never `healthy` while the loss of one node would make a group
-//! unavailable.
+//! Checks that the cluster never reports `healthy` while the loss of one more node would make a
+//! Raft group unavailable.
 //!
-//! The check takes only the placement of voters from the status. It derives the state of nodes and
-//! links from the injected faults. A fault counts from its installation plus a detection delay
-//! until its recovery starts.
+//! The check uses the reported status only to learn which nodes are voters. It derives the state of
+//! nodes and links from the injected faults. The status must reflect a fault from a short detection
+//! delay after the fault took effect, until recovery starts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,14 +12,16 @@ use crate::{
     history::{Event, Fault, History, Operation, Phase},
 };
 
-/// The time allowed to detect a dead or stopped process. Such a process cannot respond, so this
-/// covers only signal delivery.
+/// The time that the cluster gets to detect a dead or paused node process. Such a process cannot
+/// respond at all, so this only needs to cover the delivery of the signal.
 const PROCESS_DETECTION_DELAY: Duration = Duration::from_secs(1);
-/// The time allowed to detect a disk fault or partition. The disk watchdog needs up to 7 s and a
-/// partition is detected after 3 s. The rest is margin for busy hosts.
+/// The time that the cluster gets to detect a disk fault or a network partition. Nodes detect a
+/// failed disk within 7 s and a partition after 3 s. The remaining time is a margin for busy
+/// machines.
 const DETECTION_DELAY: Duration = Duration::from_secs(10);
 
-/// The active faults, each with the time from which the status must reflect it.
+/// The nodes and network links that are currently down. Each has the time from which the cluster's
+/// health status must reflect the outage.
 #[derive(Default)]
 struct Outages {
     nodes: BTreeMap<u16, Duration>,
@@ -27,7 +29,8 @@ struct Outages {
 }
 
 impl Outages {
-    /// Ends the outages that `fault` may repair or replace.
+    /// Forgets the node and link outages that `fault` may end, either by repairing them or by
+    /// replacing them with another fault.
     fn on_invoked(&mut self, fault: &Fault) {
         match fault {
             Fault::HealAll | Fault::Restore { .. } => *self = Self::default(),
@@ -59,7 +62,8 @@ impl Outages {
         self.nodes.extend(fault.nodes().into_iter().map(|node| (node, at + detection_delay)));
     }
 
-    /// Returns a voter without which no other voter could replicate to a majority at `time`.
+    /// Returns a voter whose loss at `time` would make the Raft group unavailable, because no
+    /// remaining voter could reach a majority.
     fn critical_voter(&self, voters: &[u16], time: Duration) -> Option<u16> {
         let is_down = |node: u16| self.nodes.get(&node).is_some_and(|since| *since <= time);
         let is_cut = |from, to| self.links.get(&(from, to)).is_some_and(|since| *since <= time);
@@ -75,8 +79,8 @@ impl Outages {
     }
 }
 
-/// Returns `true` if a rule for `preload/powercut.c` blocks or fails every write until it is
-/// removed.
+/// Returns `true` if a disk fault rule makes every write block or fail for as long as the rule is
+/// active. `preload/powercut.c` documents the rule syntax.
 fn disables_disk(rule: &str) -> bool {
     let words: Vec<_> = rule.split_whitespace().collect();
     matches!(
@@ -89,7 +93,8 @@ fn disables_disk(rule: &str) -> bool {
     )
 }
 
-/// Checks every reported health status against the faults active at the time. Counts the reports.
+/// Checks that each health status reported by a node agrees with the faults that were active at
+/// that time. The result counts the status reports.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("health");
     let mut outages = Outages::default();
@@ -122,7 +127,8 @@ mod tests {
 
     const THREE_VOTERS: &[u16] = &[1, 2, 3];
 
-    /// Returns `true` if the check accepts a status requested `seconds` after the faults.
+    /// Returns `true` if the health check passes for a status that was requested `seconds` after
+    /// `faults` were injected.
     fn accepts(faults: &[Fault], seconds: u64, is_healthy: bool, voters: &[u16]) -> bool {
         let mut builder = HistoryBuilder::default();
         for fault in faults {

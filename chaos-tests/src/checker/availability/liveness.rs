@@ -31,7 +31,7 @@ pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<
     };
     let faults = injected_faults(history);
     if faults.is_empty() {
-        // Without faults, the window covers the whole run.
+        // If no fault was injected, count the accepted messages of the whole run.
         result.checked_count = count_accepted(history, Duration::ZERO, Duration::MAX);
     }
     for (i, (at, fault)) in faults.iter().enumerate() {
@@ -66,10 +66,12 @@ pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<
     (result, downtimes)
 }
 
-/// Returns the faults that were or may have been installed. Skipped faults do not excuse downtime.
+/// Returns the faults that took effect or may have taken effect. Skipped faults are left out,
+/// because they cannot be a valid reason for downtime.
 fn injected_faults(history: &History) -> Vec<(Duration, &Fault)> {
     let mut faults: Vec<(Duration, &Fault)> = Vec::new();
-    // Faults are injected sequentially, so a completion always belongs to the last invocation.
+    // Faults are injected one at a time, so each recorded outcome belongs to the fault that started
+    // most recently.
     for event in &history.events {
         let Operation::Fault { fault, .. } = &event.operation else { continue };
         match event.phase {
@@ -103,19 +105,21 @@ fn count_accepted(history: &History, from: Duration, window_end: Duration) -> u6
     accepted.count() as u64
 }
 
-/// The sends to a mailbox before and after a fault.
+/// A summary of the messages sent to one mailbox before and after a fault, used to measure
+/// downtime.
 #[derive(Debug, Default)]
 struct SendActivity {
     active_before: bool,
     accepted: Vec<Duration>,
-    /// The latest time at which a send is known to have been in progress.
+    /// The latest time at which a client is known to have been sending a message to the mailbox.
     active_until: Duration,
     /// Sends that were invoked but have not completed.
     in_flight: BTreeSet<MessageNumber>,
 }
 
 impl SendActivity {
-    /// Returns the longest interval after `at` in which no message was accepted.
+    /// Returns the longest interval after time `at` in which the relay accepted no message for the
+    /// mailbox.
     fn longest_gap(&self, at: Duration) -> Duration {
         let starts = [at].into_iter().chain(self.accepted.iter().copied());
         let ends = self.accepted.iter().copied().chain([self.active_until.max(at)]);
@@ -143,7 +147,8 @@ fn measure_downtime(
                 activity.active_before = true;
                 continue;
             }
-            // Whatever its outcome, a send shows that the mailbox was in use until this event.
+            // Even a failed send shows that a client was still using the mailbox at the time of
+            // this event.
             activity.active_until = activity.active_until.max(event.at.min(window_end));
             if event.phase == Phase::Ok && event.at < window_end {
                 activity.accepted.push(event.at);
@@ -264,8 +269,8 @@ mod tests {
         assert!(downtimes[1].worst_mailbox > Duration::from_secs(4), "{downtimes:?}");
     }
 
-    /// Returns a history with a one-way partition whose outcome is `phase`, followed by a kill and
-    /// 3 s of downtime.
+    /// Returns a test history in which a one-way partition is injected with the outcome `phase`. A
+    /// node is then killed, and no message is accepted for 3 s.
     fn history_with_partition(phase: Phase) -> History {
         let partition = Fault::Partition {
             shape: "one-way".to_owned(),
@@ -345,7 +350,8 @@ mod tests {
             matches!(unrecovered.anomalies[..], [Anomaly::RecoveryFailed { .. }]),
             "{unrecovered:?}"
         );
-        // An indeterminate fault is not an anomaly, unlike an indeterminate recovery.
+        // An unknown outcome is a violation only for a recovery action, such as a restart. It is
+        // allowed for a fault, such as this kill.
         assert!(check_with_fault(kill(&[2]), Phase::Unknown).passed());
     }
 }

@@ -1,4 +1,5 @@
-//! Bank test: checks that transfers between entities on different shards preserve the total.
+//! Checks that no message credits are lost or created when they are transferred between shards.
+//! This is similar to Jepsen's bank test.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +8,11 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that each account's debits match the recorded spending, and that each debit was refunded
-/// exactly once. Counts refunds.
+/// Checks that each account was charged for exactly the messages that it sent, and that each charge
+/// was refunded exactly once. The result counts the refunds.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("bank");
-    // Track the minimum and maximum that each account may have spent.
+    // Track the minimum and maximum number of message credits that each account may have spent.
     let mut spent: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     for event in &history.events {
         match &event.operation {

@@ -1,4 +1,5 @@
-//! Checks that messages between entities on different shards arrive exactly once and in order.
+//! Checks that the cluster's internal messages between shards arrive exactly once and in order.
+//! These messages are sent by entities, which are replicated records such as invitations.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +8,9 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that the final list contains each valid invitation exactly once, and no expired or
-/// rejected ones. Counts the successfully created invitations that were handled correctly.
+/// Checks that the final list of invitations contains each valid invitation exactly once. Expired
+/// and rejected invitations must be absent. The result counts the successfully created invitations
+/// that pass this check.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("entity-delivery");
     let mut created: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();

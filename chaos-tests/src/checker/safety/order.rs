@@ -43,11 +43,14 @@ pub fn check(history: &History) -> CheckResult {
 /// Tracks the sequence numbers delivered from one queue.
 #[derive(Debug, Default)]
 struct SeqTracker {
-    /// Every sequence number up to this one was delivered, skipped or reported as a gap.
+    /// The highest sequence number that is accounted for. Every number up to it was delivered,
+    /// skipped by the relay, or reported as missing by this check.
     highest: u64,
-    /// Skipped ranges above `highest`, as a map from first to last sequence number.
+    /// The ranges of sequence numbers above `highest` that the relay announced it will never
+    /// deliver. Maps the first number of each range to the last.
     skipped: BTreeMap<u64, u64>,
-    /// Ranges reported as gaps, as a map from first to last sequence number.
+    /// The ranges of sequence numbers that this check has already reported as missing. Maps the
+    /// first number of each range to the last.
     missing: BTreeMap<u64, u64>,
 }
 
@@ -110,7 +113,8 @@ fn check_acceptance_order(history: &History, result: &mut CheckResult) {
         let Some(seq) = seqs.get(message).copied() else { continue };
         let highest = accepted.entry((*mailbox, *priority)).or_default();
         match phase {
-            // `highest` covers only messages that were accepted before this send was invoked.
+            // At this point, `highest` is the highest sequence number accepted before this send
+            // started. This message must have a higher number.
             Phase::Invoke if seq <= *highest => result.add_anomaly(Anomaly::AcceptedOutOfOrder {
                 mailbox: *mailbox,
                 message: *message,

@@ -1,4 +1,5 @@
-//! Checks that all replicas of a group have the same state and all of their blobs.
+//! Checks that all replicas of a Raft group have the same state. Each replica must also have all
+//! blobs (large data stored outside the Raft log) that it refers to.
 
 use std::collections::HashMap;
 
@@ -7,9 +8,11 @@ use crate::{
     history::{History, Operation},
 };
 
-/// Checks that the replicas of each group have the same digest and no missing blobs. The digests
-/// are read from the nodes' disks after all replicas have caught up. Counts replicas that were
-/// compared with another.
+/// Checks that the replicas of each Raft group have the same state digest, and that none lacks a
+/// blob (large data stored outside the Raft log).
+///
+/// The digests are read from the nodes' disks after all replicas have applied the whole log. The
+/// result counts the replicas that were compared with another replica.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("replicas");
     let mut groups: HashMap<u32, Vec<(u16, &str)>> = HashMap::new();

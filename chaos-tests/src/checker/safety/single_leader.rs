@@ -1,4 +1,5 @@
-//! Checks that a deposed leader stops acting as leader, even if it is partitioned.
+//! Checks that an old leader stops acting as leader once a new one is elected, even if a network
+//! partition isolates the old leader.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,16 +10,17 @@ use crate::{
 
 /// The time for which an old leader may still claim leadership after a newer leader was observed.
 ///
-/// A leader lease expires 1 s after the last contact with a quorum, and a node that hears from two
-/// leaders ignores the older one. The grace period is three times the lease because the nodes share
-/// CPUs with other processes.
+/// A leader's lease expires 1 s after its last contact with a quorum. A node that receives messages
+/// from two leaders ignores the older leader. This period is 3 times the lease duration, because
+/// the nodes share CPUs with other processes and may be delayed.
 const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Checks that no node claims to lead a group once a newer term's leader has been known for
-/// `STALE_LEADER_GRACE_PERIOD`. Counts leadership claims.
+/// Checks that an old leader stops claiming leadership within `STALE_LEADER_GRACE_PERIOD` after a
+/// leader with a newer term is observed. The result counts the leadership claims.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("single-leader");
-    // For each group, record the terms that had a leader and when each was first observed.
+    // For each Raft group, record every term in which a leader was observed, and the time of the
+    // first observation.
     let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
     for Event { at, operation, .. } in &history.events {
         let Operation::Leadership { node, requested_at, groups } = operation else { continue };
@@ -64,7 +66,8 @@ mod tests {
             leadership_event(2_000, 1, 3),
             leadership_event(8_000, 2, 4),
         ];
-        // Both nodes may claim leadership during the grace period.
+        // Node 1 (old term) and node 2 (new term) both claim leadership. The check allows this
+        // during the grace period.
         assert!(check(&History { events: events.clone() }).passed());
         let mut stale = events;
         stale.push(leadership_event(9_000, 1, 3));

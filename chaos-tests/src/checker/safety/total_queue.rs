@@ -80,7 +80,8 @@ impl QueueChecker {
                 }
             }
             (Operation::Deliver { .. }, _) => self.on_delivery(&event.operation),
-            // A message that a restore lost gets a new sequence number if its sender retries it.
+            // Restoring a backup can lose a message. If the sender then retries, the message gets a
+            // new sequence number, so forget the old numbers.
             (Operation::Fault { fault: Fault::Restore { .. }, .. }, _) => {
                 self.seq_by_message.clear()
             }
@@ -105,7 +106,8 @@ impl QueueChecker {
         if *first_message != *message {
             self.result.add_anomaly(Anomaly::SeqReused { mailbox, priority, seq });
         }
-        // Rejections are checked in `finish`, because one may be recorded after the delivery.
+        // `finish` checks whether a delivered message had been rejected, because the rejection may
+        // be recorded after the delivery.
         let lookup = message.and_then(|message| Some((message, *self.sends.get(&message)?)));
         let Some((message, send)) = lookup else {
             self.result.add_anomaly(Anomaly::Unexpected { mailbox, priority, seq });
@@ -155,7 +157,8 @@ impl QueueChecker {
             }
             self.result.checked_count += u64::from(send.outcome == Phase::Ok);
         }
-        // Without a final read of every mailbox, the run cannot show that they were drained.
+        // The check is inconclusive unless every mailbox was read at the end, because only that
+        // read shows that the mailbox is empty.
         let lacks_final_read = history.events.iter().any(|event| match &event.operation {
             Operation::Send { mailbox, .. } => !self.final_reads.contains(mailbox),
             _ => false,

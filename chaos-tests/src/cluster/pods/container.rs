@@ -35,7 +35,7 @@ exec env -i "$@"
 /// The path of the `heliograph` binary in the image.
 pub(super) const BINARY_PATH: &str = "/usr/bin/heliograph";
 
-/// Everything needed to start or restart a container.
+/// The file system, environment and arguments that are needed to start or restart a container.
 #[derive(Debug)]
 pub(super) struct ContainerInstance {
     /// The network namespace of the container's pod.
@@ -147,7 +147,8 @@ pub(super) fn create_volume_dir(dir: &Path, group: u32) -> Result<()> {
     Ok(fs::set_permissions(dir, fs::Permissions::from_mode(0o2775))?)
 }
 
-/// Writes a file of a Secret or ConfigMap volume with the given mode and group.
+/// Writes one file of a Kubernetes Secret or ConfigMap volume, with the given permission bits and
+/// owning group.
 pub(super) fn write_volume_file(path: &Path, content: &[u8], mode: u32, group: u32) -> Result<()> {
     fs::write(path, content)?;
     chown(path, None, Some(group))?;

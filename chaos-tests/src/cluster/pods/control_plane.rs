@@ -36,7 +36,7 @@ pub(super) struct ControlPlane {
     kubeconfig: PathBuf,
     /// The last readiness reported for each pod, by ordinal.
     reported_ready: BTreeMap<u16, bool>,
-    /// Pods that were deleted and are waiting to be recreated.
+    /// The ordinals of the pods that were deleted and are waiting to be recreated.
     restarting: BTreeSet<u16>,
 }
 
@@ -107,8 +107,8 @@ impl PodCluster {
         Ok(expect_str(&host["metadata"]["labels"]["topology.kubernetes.io/zone"])?.to_owned())
     }
 
-    /// Requests a pod's eviction, like `kubectl drain`. Call [`Self::wait_for_rollout`] to carry it
-    /// out.
+    /// Asks Kubernetes to evict a pod, as `kubectl drain` does. The pod is stopped only when
+    /// [`Self::wait_for_rollout`] is called.
     ///
     /// # Errors
     /// Returns an error if the API server rejects the eviction.
@@ -136,7 +136,8 @@ impl PodCluster {
         .await
     }
 
-    /// Runs `helm` with `input` on stdin, and syncs pods with the control plane until it exits.
+    /// Runs `helm` with `input` on stdin. Until `helm` exits, starts and stops local pods as the
+    /// Kubernetes control plane requests.
     pub(super) async fn helm(&mut self, args: &[&str], input: String) -> Result<()> {
         let mut command = self.control_plane_mut()?.command("helm", args)?;
         let helm = spawn_blocking(move || run_with_input(&mut command, input.as_bytes()));
@@ -167,7 +168,8 @@ impl PodCluster {
         )
     }
 
-    /// Starts or stops a pod to match the control plane, and reports the pod's status.
+    /// Starts or stops a local pod as the Kubernetes control plane requests, and reports the pod's
+    /// status to the control plane.
     async fn sync_pod(&mut self, pod: &Value) -> Result<()> {
         let (metadata, spec) = (&pod["metadata"], PodSpec::deserialize(&pod["spec"])?);
         let name = expect_str(&metadata["name"])?;
@@ -205,8 +207,8 @@ impl PodCluster {
                 .kubectl(&["delete", "pod", name, "--force", "--wait=false"], "")
                 .map(drop);
         }
-        // Start only pending pods. A pod that was stopped locally and awaits deletion must not
-        // restart.
+        // Start a pod only if its phase is `Pending`. A pod that this program has stopped, and that
+        // Kubernetes has not deleted yet, must not start again.
         if pod["status"]["phase"] == "Pending" && !self.running.contains_key(&ordinal) {
             for map in spec.volumes.iter().filter_map(|volume| volume.config_map.as_ref()) {
                 let config_map =

@@ -14,7 +14,8 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use super::pod::Endpoints;
 use crate::wire::TlsMode;
 
-/// A running ingress. It accepts connections until it is dropped.
+/// A running proxy that forwards client connections to pods, like a Kubernetes ingress. It accepts
+/// connections until it is dropped.
 #[derive(Debug)]
 pub(super) struct Ingress {
     pub(super) address: SocketAddr,
@@ -71,7 +72,8 @@ async fn serve(
                 let mut pod = connector.connect(name, pod).await?;
                 copy_bidirectional(&mut client, &mut pod).await
             };
-            // Ignore the result, because both sides see their connection close in any case.
+            // Ignore forwarding errors. The client and the pod both see their connection close in
+            // any case.
             let _result: std::io::Result<_> = forward.await;
         });
     }

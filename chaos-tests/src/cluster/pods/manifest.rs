@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{NAMESPACE, RELEASE_NAME};
 
-/// The root directory of the workspace that this program was built from.
+/// The root directory of the Cargo workspace that this program was built from.
 pub(super) const WORKSPACE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The directory of the Helm chart.
 pub(super) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
@@ -70,7 +70,8 @@ pub(super) struct StatefulSetSpec {
     pub(super) replicas: u16,
     pub(super) ordinals: Ordinals,
     pod_management_policy: String,
-    /// The pod template, kept unparsed so that any change to it triggers a rolling update.
+    /// The StatefulSet's pod template. It is kept as raw JSON, so that a change to any field is
+    /// detected and triggers a rolling update.
     template: Value,
     pub(super) volume_claim_templates: Vec<PersistentVolumeClaim>,
 }
@@ -168,7 +169,8 @@ pub(super) struct ExecAction {
     pub(super) command: Vec<String>,
 }
 
-/// An HTTP probe. Omitted fields take the Kubernetes defaults.
+/// A Kubernetes HTTP probe (startup, liveness or readiness). Omitted fields take the Kubernetes
+/// defaults.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Probe {
@@ -243,7 +245,7 @@ pub(super) struct KeyToPath {
 pub(super) struct SecretVolumeSource {
     pub(super) secret_name: String,
     pub(super) default_mode: u32,
-    /// If set, only these keys of the secret are mounted.
+    /// The keys of the Kubernetes Secret to mount as files. `None` mounts all keys.
     pub(super) items: Option<Vec<KeyToPath>>,
     #[serde(default)]
     pub(super) optional: bool,
@@ -343,7 +345,8 @@ impl Container {
 }
 
 impl VolumeMount {
-    /// Returns the path within the volume to mount, or `None` to mount the whole volume.
+    /// Returns the path inside the volume that should be mounted into the container. Returns `None`
+    /// if the whole volume should be mounted.
     pub(super) fn resolve_sub_path(
         &self,
         environment: &BTreeMap<String, String>,

@@ -143,14 +143,16 @@ impl PodCluster {
         let old: Vec<u16> =
             self.running.keys().copied().filter(|ordinal| desired.contains(ordinal)).collect();
         self.terminate_pods(&surplus).await?;
-        // With the `Parallel` pod management policy, new pods do not wait for each other.
+        // Create all missing pods without waiting for any to become ready, as Kubernetes does with
+        // the `Parallel` pod management policy.
         for ordinal in desired.clone() {
             if !self.running.contains_key(&ordinal) {
                 self.create_pod(ordinal, &self.release.pod_spec()?).await?;
             }
         }
-        // If the template changed, recreate pods one at a time, from the highest ordinal down. Like
-        // Kubernetes, wait only for the pods that were already updated.
+        // If the pod template changed, recreate pods one at a time, starting with the highest
+        // ordinal. Before each pod, wait only for the already updated pods to be ready, as
+        // Kubernetes does.
         for ordinal in old.into_iter().rev().filter(|_| template_changed) {
             self.wait_ready_from(ordinal + 1).await?;
             self.recreate_pod(ordinal).await?;
@@ -345,11 +347,13 @@ impl PodCluster {
         (ordinal, uid): (Option<u16>, &str),
     ) -> Result<ContainerInstance> {
         let environment = container.environment(ordinal, uid)?;
-        // The directory is unique because namespace names are never reused.
+        // Each container gets its own directory, because the path includes the name of the pod's
+        // network namespace, which is never reused.
         let dir = self.dir.join(netns).join(&container.name);
         let root = dir.join("root");
         fs::create_dir_all(&dir)?;
-        // Hard links are safe because the image's files are never modified.
+        // Copy the container image with hard links. This is safe because the image's files are
+        // never modified.
         run_checked(Command::new("cp").args(["-al"]).arg(self.dir.join("image")).arg(&root))?;
         let volumes = self.prepare_volumes(spec, ordinal, &self.dir.join(uid))?;
         let mut mounts = vec![BindMount {
@@ -395,7 +399,8 @@ impl PodCluster {
         for claim in &self.release.stateful_set.spec.volume_claim_templates {
             let Some(ordinal) = ordinal else { break };
             let name = &claim.metadata.name;
-            // The claim outlives the pod and is reused by every pod with this ordinal.
+            // The persistent volume claim is kept when the pod is deleted. Every later pod with the
+            // same ordinal reuses it.
             let volume = self.claim_dir(&format!("{name}-{}", self.release.pod_name(ordinal)));
             container::create_volume_dir(&volume, group)?;
             volumes.insert(name.clone(), volume);

@@ -1,4 +1,5 @@
-//! The pod network. Each pod has its own network namespace and an IP address that is never reused.
+//! The virtual network of the emulated Kubernetes pods. Each pod has its own network namespace and
+//! an IP address that is never reused.
 
 use std::{
     collections::BTreeMap,
@@ -33,8 +34,8 @@ pub(super) struct PodNetwork {
 impl PodNetwork {
     /// Creates the bridge network and an empty hosts file at `hosts_path`.
     pub(super) fn new(hosts_path: &Path) -> Result<Self> {
-        // The mount is private to this mount namespace, so the host's named namespaces are
-        // unaffected.
+        // Mount a new tmpfs on the directory of named network namespaces. The mount is visible only
+        // in this mount namespace, so the host's network namespaces are not affected.
         std::fs::create_dir_all(NETNS_DIR)?;
         run_checked(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_DIR]))?;
         ip(&["link", "add", BRIDGE, "type", "bridge"])?;
@@ -55,7 +56,7 @@ impl PodNetwork {
         &self.hosts_path
     }
 
-    /// Returns a UID for the next pod, in the format that Kubernetes uses.
+    /// Returns a unique id for the next pod to be created, in the format of a Kubernetes UID.
     pub(super) fn next_uid(&self) -> String {
         format!("00000000-0000-4000-8000-{:012x}", self.pod_count)
     }

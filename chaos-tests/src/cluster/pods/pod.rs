@@ -29,8 +29,8 @@ use crate::{
 /// The backoff before a container's second restart. It doubles with each further restart. The first
 /// restart is immediate.
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
-/// The time for which a terminating pod still receives new clients, to simulate the delay in
-/// updating Service endpoints.
+/// The time for which a terminating pod still receives new client connections. This simulates the
+/// delay until Kubernetes removes the pod from the Service's endpoints.
 const ENDPOINT_REMOVAL_DELAY: Duration = Duration::from_secs(3);
 /// The interval between checks of whether the container has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,12 +46,14 @@ pub(super) struct Pod {
     pub(super) netns: String,
     container: Arc<ContainerInstance>,
     shutdown: CancellationToken,
-    /// The host PID of the container's first process, or `None` while it is not running.
+    /// The process id of the container's first process, as seen from the host. `None` while the
+    /// container is not running.
     pid: watch::Receiver<Option<u32>>,
     task: JoinHandle<Result<()>>,
 }
 
-/// The task that keeps one pod running.
+/// The task that keeps one pod running by probing and restarting its container, like a Kubernetes
+/// kubelet.
 struct Kubelet {
     ordinal: u16,
     address: IpAddr,
@@ -69,9 +71,9 @@ struct Kubelet {
 enum StopReason {
     /// The container exited by itself.
     Exited,
-    /// The container failed its startup or liveness probe.
+    /// The container failed its Kubernetes startup probe or liveness probe.
     Unhealthy,
-    /// The pod is being terminated.
+    /// The container is being stopped because its pod is shutting down.
     Terminated,
 }
 
@@ -157,7 +159,8 @@ impl Kubelet {
         }
     }
 
-    /// Runs the container's probes until it exits, becomes unhealthy or is terminated.
+    /// Runs the container's Kubernetes probes repeatedly. Returns when the container exits, becomes
+    /// unhealthy or is told to shut down.
     async fn supervise(&self, process: &mut Process) -> Result<StopReason> {
         let [startup, liveness, readiness] = &self.probes;
         let mut ticks = [startup, liveness, readiness].map(|(probe, _)| {

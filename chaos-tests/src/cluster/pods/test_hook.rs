@@ -21,8 +21,8 @@ impl PodCluster {
         self.run_test_pod(&spec, &self.network.next_uid()).await
     }
 
-    /// Runs only the sending half of the chart's test. Returns the pod UID to pass to
-    /// [`Self::helm_test_receive`].
+    /// Runs only the first part of the Helm chart's test, which sends a message through each node.
+    /// Returns the test pod's UID, which [`Self::helm_test_receive`] needs.
     ///
     /// # Errors
     /// Returns an error if a command fails.
@@ -32,7 +32,8 @@ impl PodCluster {
         Ok(uid)
     }
 
-    /// Runs the receiving half of the chart's test, for the messages sent by the pod with this UID.
+    /// Runs only the second part of the Helm chart's test. It receives the messages that the test
+    /// pod with this UID sent earlier.
     ///
     /// # Errors
     /// Returns an error if a message does not arrive exactly once.

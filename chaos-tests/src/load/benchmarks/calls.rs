@@ -26,7 +26,7 @@ use crate::{
     wire::{WsClient, registration::register_devices},
 };
 
-/// The extra time to wait for the last frames of a call.
+/// The extra time to wait for the last audio frames of a simulated call before they count as lost.
 const LATE_FRAME_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The parameters of the calls benchmark.
@@ -59,7 +59,7 @@ pub struct CallsReport {
     pub forwarder: FrameStats,
 }
 
-/// Loss, reordering and latency of the frames in a set of calls.
+/// Statistics on the loss, reordering and latency of audio frames in a set of simulated calls.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct FrameStats {
     /// The number of frames sent.
@@ -72,7 +72,8 @@ pub struct FrameStats {
     pub latency: LatencySummary,
 }
 
-/// The start time, parameters and latency samples of one measurement.
+/// The state of one measurement of simulated calls: its start time, its parameters and the frame
+/// latencies so far.
 #[derive(Debug)]
 struct Measurement {
     started: Instant,
@@ -214,7 +215,8 @@ impl Measurement {
     /// Sends the frames of one call at the configured rate.
     async fn send_frames(&self, mut send: impl AsyncFnMut(FrameStamp) -> Result<()>) -> Result<()> {
         let period = Duration::from_secs(1) / self.params.rate;
-        // Start at a random offset so that the calls do not send in lockstep.
+        // Start each call after a random delay, so that the calls do not all send their frames at
+        // the same moment.
         let first = Instant::now() + period.mul_f64(rand::rng().random());
         let mut ticker = interval_at(first, period);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Burst);

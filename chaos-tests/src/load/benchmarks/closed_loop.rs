@@ -28,7 +28,7 @@ use crate::{
 pub struct Params {
     /// The total number of messages to keep in flight.
     pub in_flight: u32,
-    /// The number of sending devices, capped at `in_flight`.
+    /// The number of sending devices. At most `in_flight` devices are used.
     pub senders: u32,
     /// The transport, mailboxes, message size and duration.
     pub traffic: TrafficConfig,
@@ -50,7 +50,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     let counters = fleet.counters.clone();
     let mut tasks = JoinSet::new();
     for (number, connection) in (0..).zip(std::mem::take(&mut fleet.connections)) {
-        // The first senders each take one message of the remainder.
+        // Divide the messages in flight among the senders. If the division is uneven, the first
+        // senders get one more each.
         let window = params.in_flight / senders + u32::from(number < params.in_flight % senders);
         match connection {
             SenderConnection::Ws(socket) => {
@@ -100,8 +101,8 @@ impl MessageSource {
         }
     }
 
-    /// Returns the frame and id of a new message to the next mailbox. Rejected messages are counted
-    /// but never retried, so every id is new.
+    /// Creates a message for the next mailbox, and returns its JSON frame and its id. Every id is
+    /// new, because rejected messages are only counted and never sent again.
     fn next_message(&mut self) -> (String, String) {
         let number = self.next;
         self.next += self.step;
@@ -111,8 +112,8 @@ impl MessageSource {
     }
 }
 
-/// Keeps `window` messages in flight on one WebSocket. Reads all available responses before it
-/// writes the next batch of messages.
+/// Sends messages on one WebSocket so that `window` messages are waiting for a response. Reads all
+/// available responses before it writes the next batch of messages.
 async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSource) -> Result<()> {
     let counters = source.counters.clone();
     let mut backoff = BackoffSlots::default();
@@ -134,7 +135,8 @@ async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSou
             free = 0;
         }
         let mut response = tokio::select! {
-            // Prefer responses over the backoff timer. At least one branch is always enabled.
+            // Check for a response before checking the backoff timer. `select!` cannot panic here,
+            // because at least one of the two conditions is always true.
             biased;
             response = socket.next_text(), if in_flight > 0 => Some(response),
             () = sleep(POLL_INTERVAL), if !backoff.is_empty() => None,
@@ -147,7 +149,8 @@ async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSou
     }
 }
 
-/// Records a response and returns the number of window slots that it frees immediately.
+/// Records the response to a sent message. Returns the number of new messages that may be sent
+/// immediately: 1 if the message was accepted, and 0 if it was rejected.
 fn record_response(text: &str, counters: &Counters, backoff: &mut BackoffSlots) -> Result<u32> {
     let frame = parse_summary(text)?;
     if let ("accepted", Some(id)) = (&*frame.kind, &frame.message_id) {

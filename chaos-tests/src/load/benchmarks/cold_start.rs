@@ -32,7 +32,8 @@ pub struct Params {
 }
 
 impl Params {
-    /// The parameters that the performance targets assume, with 1 GiB of messages.
+    /// The parameters for which the startup time targets are defined. The cluster stores 1 GiB of
+    /// messages.
     pub const DEFAULT: Self =
         Self { stored_bytes: 1 << 30, content_bytes: 1_024, mailboxes: 1_000, starts: 3 };
 }

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use crate::load::histogram::{LatencyHistogram, LatencySummary};
 
-/// The shortest gap that counts as a stall. Shorter gaps are ordinary timer ticks or interrupts.
+/// The shortest gap between two clock readings that counts as a scheduling stall. Ordinary timer
+/// ticks and interrupts cause shorter gaps.
 const MIN_STALL: Duration = Duration::from_millis(1);
 
 /// The scheduling stalls observed on the machine.
@@ -20,18 +21,20 @@ const MIN_STALL: Duration = Duration::from_millis(1);
 pub struct StallReport {
     /// The duration of the measurement, in seconds.
     pub seconds: f64,
-    /// The stalls on each core that this process may use.
+    /// The scheduling stalls observed on each CPU core that this process may use.
     pub cores: Vec<CoreStalls>,
 }
 
-/// The scheduling stalls observed on one core.
+/// The scheduling stalls observed on one CPU core. A stall is a period in which the measuring
+/// thread could not run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct CoreStalls {
     /// The index of the core.
     pub core: usize,
-    /// The percentage of time lost to stalls of 1 ms or more.
+    /// The percentage of time that the measuring thread could not run, counting only pauses of 1 ms
+    /// or more.
     pub lost_percent: f64,
-    /// The distribution of stall durations.
+    /// The distribution of the durations for which the measuring thread could not run.
     pub stalls: LatencySummary,
 }
 

@@ -1,6 +1,8 @@
-//! Compares entities with messages in write latency, throughput, memory use and startup time.
+//! Compares entities (replicated application records) with mailbox messages. Measures write
+//! latency, throughput, memory use and startup time.
 //!
-//! Each entity is a web user's account, and each update allocates a packet id in it.
+//! Each entity in this benchmark is a web user's account. Each update allocates a Meshtastic packet
+//! id in the account.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,38 +29,41 @@ use crate::{
     wire::{ClientEndpoint, RestClient},
 };
 
-/// The number of accounts that are updated round-robin. Many are needed because each is limited to
-/// 10 requests per second.
+/// The number of user accounts that the benchmark updates in turn. Many are needed, because each
+/// account is limited to 10 requests per second.
 const ACCOUNTS: u32 = 20_000;
-/// The number of connections that create entities for the footprint measurement.
+/// The number of connections that create user accounts before memory use and startup time are
+/// measured.
 const PREFILL_CONNECTIONS: u64 = 128;
 /// The size of a stored message in bytes, chosen to be about the size of an account.
 const CONTENT_BYTES: usize = 64;
 /// The number of mailboxes that hold the stored messages.
 const MAILBOXES: u32 = 10_000;
 
-/// The parameters of the entities benchmark.
+/// The parameters of the benchmark that compares entities (here, user accounts) with messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
     /// The number of concurrent updates, each to a different entity. A concurrency of 1 is also
     /// measured.
     pub concurrency: u32,
-    /// The warm-up time, which is excluded from the results.
+    /// The time for which the load runs before measurement starts.
     pub warm_up: Duration,
     /// The measured duration of each load run.
     pub duration: Duration,
-    /// The number of entities to store, and also of messages. 0 skips the footprint measurement.
+    /// The number of user accounts to store. The same number of messages is stored for comparison.
+    /// 0 skips the measurement of memory use and startup time.
     pub stored_count: u64,
     /// The number of node restarts to time for each kind of data.
     pub starts: u32,
 }
 
-/// The results of the entities benchmark.
+/// The results of the benchmark that compares entities (here, user accounts) with messages.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct EntitiesReport {
     /// The comparisons with one request in flight and with many.
     pub loads: Vec<ThroughputComparison>,
-    /// The footprints of stored messages and of stored entities.
+    /// The memory use and startup time, measured once with stored messages and once with stored
+    /// user accounts.
     pub storage: Vec<StorageFootprint>,
 }
 
@@ -75,34 +80,37 @@ pub struct ThroughputComparison {
     pub message: LatencySummary,
     /// The latency of an entity update.
     pub update: LatencySummary,
-    /// The median update latency divided by the median message latency.
+    /// The median latency of updating an account divided by the median latency of sending a
+    /// message.
     pub latency_ratio: f64,
     /// The update rate divided by the message rate.
     pub rate_ratio: f64,
 }
 
-/// The kind of data that was stored.
+/// Whether the benchmark filled the cluster with messages or with user accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DataKind {
     /// Undelivered messages in mailboxes.
     Messages,
-    /// Account entities.
+    /// Web users' accounts, each stored as one entity (a replicated application record).
     Entities,
 }
 
-/// The memory use and startup time of a cluster that stores one kind of data.
+/// The memory use and startup time of a cluster that is filled with either messages or user
+/// accounts.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StorageFootprint {
-    /// The kind of data that was stored.
+    /// Whether the benchmark filled the cluster with messages or with user accounts.
     pub kind: DataKind,
-    /// The number of stored items.
+    /// The number of stored messages or user accounts.
     pub count: u64,
-    /// The time taken to create the items, in seconds.
+    /// The time taken to store the messages or user accounts, in seconds.
     pub fill_seconds: f64,
-    /// The highest resident memory of any node before the items were created, in MiB.
+    /// The highest resident memory of any node before the cluster was filled with data, in MiB.
     pub max_baseline_mib: f64,
-    /// The highest resident memory of any node after it had stored the items and settled, in MiB.
+    /// The highest resident memory of any node after the cluster was filled with data and had time
+    /// to write it to disk, in MiB.
     pub max_resident_mib: f64,
     /// The median time for a gracefully stopped node to become ready again, in seconds.
     pub start_seconds: f64,

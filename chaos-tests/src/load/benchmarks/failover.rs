@@ -29,12 +29,13 @@ use crate::{
 
 /// The number of mailboxes, which gives an average of 3 per shard with 16 shards.
 const MAILBOXES: u32 = 48;
-/// The number of senders per mailbox. A second sender continues while the first waits for a dead
-/// node.
+/// The number of senders per mailbox. With two, one sender can continue while the other waits for a
+/// response from a killed node.
 const SENDERS_PER_MAILBOX: u32 = 2;
 /// The number of messages after which a client switches to the next node.
 const MESSAGES_PER_NODE: u32 = 200;
-/// The time for which traffic is observed after a kill, before the node is restarted.
+/// The time for which the benchmark observes traffic after it kills a node. It then restarts the
+/// node.
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(4);
 /// The downtime above which the run fails.
 const MAX_DOWNTIME: Duration = Duration::from_secs(30);
@@ -54,7 +55,7 @@ pub struct Params {
 }
 
 impl Params {
-    /// The parameters that the performance targets assume.
+    /// The parameters for which the failover time targets are defined.
     pub const DEFAULT: Self =
         Self { kills: 20, rate: 1_500, steady_period: Duration::from_secs(5) };
 }
@@ -89,7 +90,7 @@ pub struct FailoverReport {
     pub steady_seconds: f64,
     /// Leadership changes during the fault-free periods.
     pub steady_leadership: LeadershipChanges,
-    /// The result of each kill.
+    /// The failover measurements for each time that a node was killed.
     pub kills: Vec<Failover>,
 }
 
@@ -134,7 +135,8 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
     let (verdict, report) = scenario.finish(&expectation).await?;
     ensure!(verdict.passed() && report.missing == 0, "{verdict}");
     let failovers = find_failovers(&recorder.history());
-    // Fail explicitly, because a mailbox that never recovered would not show in the failover times.
+    // Fail the benchmark if a mailbox never accepted a message after a kill. The reported failover
+    // times would not reveal such a mailbox.
     let unrecovered = failovers.iter().find(|kill| kill.unrecovered_mailboxes > 0);
     ensure!(unrecovered.is_none(), "some mailboxes did not recover after a kill: {unrecovered:?}");
     let recovery_ms = || failovers.iter().map(|kill| kill.recovery_ms);

@@ -52,7 +52,8 @@ pub struct FileTransferReport {
     pub upload: Throughput,
     /// The download with a single GET from the last node, including verification of every byte.
     pub download: Throughput,
-    /// A `cp` of a file of the same size, next to the first node's data directory.
+    /// The speed of copying a file of the same size with `cp`, for comparison. The copy is made
+    /// next to the first node's data directory.
     pub cp: Throughput,
     /// The `cp` including the time to sync the copy to disk.
     pub cp_synced: Throughput,
@@ -67,8 +68,8 @@ impl Params {
     }
 }
 
-/// The test file's content: one random chunk that is repeated, with each copy starting with its
-/// index.
+/// The content of the test file, which repeats one random 1 MiB chunk. The first 4 bytes of each
+/// repetition hold its index.
 #[derive(Clone)]
 struct FileContent(Vec<u8>);
 
@@ -126,8 +127,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferR
     let mut ticker = interval(MEMORY_SAMPLE_INTERVAL);
     loop {
         let done = tokio::select! {
-            // Poll the ticker first. The transfer is nearly always ready and would starve the
-            // sampling.
+            // Poll the memory sampling timer first. The transfer is nearly always ready, so polling
+            // it first would prevent any sampling.
             biased;
             _ = ticker.tick() => None,
             done = &mut transfer => Some(done?),

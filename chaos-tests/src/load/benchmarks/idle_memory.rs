@@ -33,11 +33,11 @@ pub struct Params {
 /// The results of the idle memory benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct IdleMemoryReport {
-    /// The number of connections opened.
+    /// The number of idle connections that the benchmark opened.
     pub connections: u32,
     /// The kind of client that connects.
     pub client_kind: ClientKind,
-    /// The distribution of connections over the nodes.
+    /// Whether the connections went to the first node only or to all nodes.
     pub distribution: Distribution,
     /// The transport security: `plain` or `tls`.
     pub security: &'static str,
@@ -45,17 +45,17 @@ pub struct IdleMemoryReport {
     pub connect_seconds: f64,
     /// The time for which the connections were held, in seconds.
     pub held_seconds: f64,
-    /// The number of connections still open at the end.
+    /// The number of idle connections that were still open at the end of the benchmark.
     pub alive: u32,
     /// The growth in resident memory per connection on the node that holds it, in bytes.
     pub bytes_per_connection: f64,
     /// The growth in resident memory per connection on each other node, in bytes. `None` if all
     /// nodes hold connections.
     pub peer_bytes_per_connection: Option<f64>,
-    /// Node statistics before any client of this run was registered.
+    /// The resource usage of each node before the benchmark registered any client.
     pub initial: Vec<ProcessStats>,
-    /// Node statistics after all clients were registered and checkpointed, but before they
-    /// connected.
+    /// The resource usage of each node after all registrations were written to disk, but before the
+    /// clients connected.
     pub registered: Vec<ProcessStats>,
     /// Node statistics with all connections open.
     pub connected: Vec<ProcessStats>,
@@ -68,8 +68,8 @@ pub struct IdleMemoryReport {
 pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryReport> {
     let initial = target.current_stats()?;
     let clients = RegisteredClients::register(target, params).await?;
-    // Wait for the checkpoint, so that database memory for the registrations is not attributed to
-    // connections.
+    // Wait until the nodes have written the registrations to their databases. Otherwise, the memory
+    // for that would be counted as memory for connections.
     sleep(SETTLE_DELAY).await;
     let registered = target.current_stats()?;
     let started = Instant::now();
@@ -108,7 +108,7 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<IdleMemoryRep
     })
 }
 
-/// Clients that are already registered with the cluster.
+/// Devices or radios that are registered with the cluster but are not connected yet.
 enum RegisteredClients {
     Devices(Vec<Device>),
     Radios(Vec<u32>),

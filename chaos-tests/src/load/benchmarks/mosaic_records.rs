@@ -26,11 +26,12 @@ use crate::{
 
 /// The size of a record, and of the messages that it is compared with, in bytes.
 const RECORD_BYTES: usize = 256;
-/// The size of a record without its payload, in bytes.
+/// The size of a Mosaic record without its payload, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 216;
 /// The number of records in the small data set.
 const BASELINE_RECORDS: u64 = 1_000;
-/// The number of records per round. They are signed before the round is timed.
+/// The number of Mosaic records that are submitted in one timed round. The records are signed
+/// before the timing starts.
 const RECORDS_PER_ROUND: u64 = 100_000;
 /// The number of records that each query requests.
 const QUERY_LIMIT: u16 = 50;
@@ -54,8 +55,8 @@ pub struct Params {
 pub struct RateComparison {
     /// Messages accepted per second, while recipients read and acknowledge them immediately.
     pub messages_per_second: f64,
-    /// Records accepted per second, over at most 100,000 records. Each client is a different
-    /// author.
+    /// Mosaic records accepted per second, measured over at most 100,000 records. Each client
+    /// submits records as a different author.
     pub records_per_second: f64,
     /// The record rate divided by the message rate.
     pub rate_ratio: f64,
@@ -64,9 +65,11 @@ pub struct RateComparison {
 /// The results of the Mosaic records benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct RecordsReport {
-    /// The comparison with 12 clients that pipeline their requests, as in `load closed`.
+    /// The message and record throughput with 12 clients that each send several requests without
+    /// waiting for responses, as `load closed` does.
     pub pipelined: RateComparison,
-    /// The comparison with one client per request in flight, each waiting for its response.
+    /// The message and record throughput with many clients that each wait for a response before
+    /// sending the next request.
     pub sequential: RateComparison,
     /// Records accepted per second in each round of 100,000 as the data set grows, without
     /// pipelining.
@@ -163,8 +166,8 @@ fn author_key(number: u32) -> SecretKey {
     SecretKey::new(&std::array::from_fn(|index| number.to_le_bytes()[index % 4]))
 }
 
-/// Connects a Mosaic client from its own source address, because submissions are limited per
-/// address.
+/// Connects a Mosaic client. Each client uses a different source IP address, because nodes limit
+/// record submissions per address.
 async fn connect(endpoint: &ClientEndpoint, number: u32) -> Result<MosaicClient> {
     let source = Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 40, 0, 1)) + number);
     let dial =
@@ -172,8 +175,11 @@ async fn connect(endpoint: &ClientEndpoint, number: u32) -> Result<MosaicClient>
     timeout(REQUEST_TIMEOUT, MosaicClient::connect(dial)).await?
 }
 
-/// Publishes the records with the given numbers, dividing `in_flight` among the authors. Returns
-/// records per second, measured until the first author finishes and concurrency drops.
+/// Publishes the Mosaic records with the given numbers. The authors together keep `in_flight`
+/// submissions outstanding.
+///
+/// Returns the records accepted per second. The measurement ends when the first author finishes,
+/// because concurrency is lower after that.
 async fn publish(
     endpoints: &[ClientEndpoint],
     (authors, in_flight): (u32, u32),
@@ -196,7 +202,8 @@ async fn publish(
         };
         let numbers = numbers.clone().skip(author_index as usize).step_by(authors as usize);
         let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
-        // The first authors each take one submission of the remainder.
+        // Divide the concurrent submissions among the authors. If the division is uneven, the first
+        // authors get one more each.
         let window = in_flight / authors + u32::from(author_index < in_flight % authors);
         tasks.push(submit(
             connect(endpoint, author_index).await?,
@@ -211,9 +218,11 @@ async fn publish(
     Ok(count as f64 / (finished_at - started).as_secs_f64())
 }
 
-/// Submits records with `window` in flight. Reads all available responses before it sends the next
-/// batch, as the message benchmark does. Returns the finish time and the value of `accepted` at
-/// that time.
+/// Submits Mosaic records so that `window` submissions are waiting for a response. Like the message
+/// benchmark, it reads all available responses before it sends the next batch.
+///
+/// Returns the time at which it finished, and the value of the shared `accepted` counter at that
+/// time.
 async fn submit(
     mut client: MosaicClient,
     submissions: Vec<MosaicMessage>,

@@ -27,8 +27,8 @@ use crate::{
 
 /// Maximum time to wait for responses after the last message is sent.
 const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each sender opens one REST connection per this many messages per second. At low rates, more
-/// connections would idle until the relay closed them.
+/// The total message rate is divided by this value to get the number of REST connections per
+/// sender. With more connections, some would stay idle at low rates until the relay closed them.
 const RATE_PER_REST_CONNECTION: u32 = 100;
 /// The maximum number of REST connections per sender, which gives 384 in total.
 const MAX_REST_CONNECTIONS: u32 = 32;
@@ -44,7 +44,7 @@ pub struct Params {
 
 /// The error returned when messages become due faster than they can be sent.
 #[derive(Debug, thiserror::Error)]
-#[error("the requested rate cannot be sustained")]
+#[error("the requested message rate cannot be sustained")]
 pub struct RateNotSustained;
 
 /// Runs the open-loop benchmark.
@@ -114,7 +114,8 @@ struct Pacer {
     counters: Arc<Counters>,
     mailboxes: Arc<Vec<String>>,
     content: Arc<str>,
-    /// Each sender's queue, with the number of connections that consume it.
+    /// Each sender's queue of messages to send, with the number of connections that take messages
+    /// from that queue.
     queues: Vec<(Arc<SendQueue>, usize)>,
 }
 
@@ -163,7 +164,8 @@ async fn run_ws_sender(
         while let Some(scheduled) = queue.recv().await {
             writer.feed_text(scheduled.text).await?;
             written += 1;
-            // Batch messages that are already due into the same write.
+            // Add all other queued messages to the same socket write, because their send time has
+            // also arrived.
             while let Some(scheduled) = queue.try_recv() {
                 writer.feed_text(scheduled.text).await?;
                 written += 1;
@@ -176,7 +178,8 @@ async fn run_ws_sender(
     let (mut written, mut responses) = (None, 0);
     while written != Some(responses) {
         tokio::select! {
-            // Prefer responses, because their arrival time is what the benchmark measures.
+            // Read responses before writing more messages, because the benchmark measures when
+            // responses arrive.
             biased;
             response = read_response(&mut reader, &counters) => {
                 response?;
@@ -206,7 +209,8 @@ async fn run_rest_sender(
     counters: Arc<Counters>,
 ) -> Result<()> {
     while let Some(scheduled) = queue.recv().await {
-        // Rejections are counted, but an open loop does not back off.
+        // `post_message` counts rejected messages. Do not back off after a rejection, because this
+        // benchmark sends at a fixed rate.
         let _code = post_message(&mut rest, scheduled.text, &scheduled.id, &counters).await?;
     }
     Ok(())

@@ -11,8 +11,9 @@ use crate::load::{
     target::TargetCluster,
 };
 
-/// The fraction of the requested rate that must be accepted for it to count as sustained. It is
-/// below 1 because messages still in flight at the end are not counted.
+/// The fraction of the requested message rate that the cluster must accept for the rate to count as
+/// sustained. It is below 1 because messages that have no response at the end of a run are not
+/// counted.
 const SUSTAINED_RATIO: f64 = 0.98;
 
 /// The parameters of a rate sweep.
@@ -24,7 +25,7 @@ pub struct Params {
     pub traffic: TrafficConfig,
 }
 
-/// The results of a rate sweep.
+/// The results of the benchmark that raises the message rate until the cluster cannot keep up.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SweepReport {
     /// The highest sustained rate, in messages per second.
@@ -62,7 +63,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<SweepReport> 
         {
             Ok(run) => run,
             Err(error) if report.runs.is_empty() => return Err(error),
-            // Stop here, because messages still in flight would distort any further run.
+            // Do not test higher rates after a failed run. Its unfinished messages would distort
+            // the next run.
             Err(error) => {
                 report.stop_reason = Some(format!("{rate} messages/s failed: {error:#}"));
                 break;

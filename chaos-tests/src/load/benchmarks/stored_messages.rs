@@ -21,16 +21,19 @@ use crate::load::{
 /// The number of syncs in each disk latency measurement.
 const FSYNC_SAMPLES: u32 = 1_000;
 
-/// The parameters of the stored messages benchmark.
+/// The parameters of the benchmark that measures the cost of storing many undelivered messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// The number of messages in the small backlog, which is the baseline.
+    /// The number of stored messages in the small backlog, which the large backlog is compared
+    /// with.
     pub baseline: u64,
     /// The number of messages in the large backlog.
     pub messages: u64,
-    /// The number of mailboxes that hold the backlog.
+    /// The number of mailboxes over which the benchmark spreads its backlog of undelivered
+    /// messages.
     pub mailboxes: u32,
-    /// The time to wait before measuring memory. It should exceed the 30 s checkpoint interval.
+    /// The time to wait after storing the messages and before measuring memory. It should exceed 30
+    /// s, the interval at which nodes write their state to disk.
     pub settle_delay: Duration,
     /// The number of load runs per backlog size. 0 skips the throughput measurement.
     pub runs: u32,
@@ -38,19 +41,20 @@ pub struct Params {
     pub load: closed_loop::Params,
 }
 
-/// The measurements at one backlog size.
+/// The memory use and throughput measured with one number of stored messages.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StageReport {
     /// The number of stored messages.
     pub messages: u64,
-    /// The time taken to send the messages added in this stage, in seconds.
+    /// The time taken to send enough messages to reach this backlog size, in seconds.
     pub fill_seconds: f64,
-    /// Node statistics immediately after the messages were sent.
+    /// The resource usage of each node immediately after the backlog of messages was sent.
     pub filled: Vec<ProcessStats>,
-    /// Node statistics after the settle delay.
+    /// The resource usage of each node after it had time (`settle_delay`) to write the backlog to
+    /// disk.
     pub settled: Vec<ProcessStats>,
-    /// The additional time spent waiting for the nodes to become idle before the load runs, in
-    /// seconds.
+    /// The additional time in seconds that the benchmark waited for the nodes to become idle before
+    /// it measured throughput.
     pub idle_wait_seconds: f64,
     /// The highest resident memory of any node after the settle delay, in MiB.
     pub max_resident_mib: f64,
@@ -69,13 +73,16 @@ pub struct StoredMessagesReport {
     pub mailboxes: u32,
     /// The message size, in bytes.
     pub content_bytes: usize,
-    /// The throughput with the large backlog divided by the throughput with the baseline.
+    /// The throughput with the large backlog of stored messages divided by the throughput with the
+    /// small backlog.
     pub ratio: Option<f64>,
-    /// The measurements with the baseline and with the large backlog.
+    /// The measurements with the small backlog of stored messages, followed by those with the large
+    /// backlog.
     pub stages: [StageReport; 2],
 }
 
-/// Stores the baseline and measures the cluster, then repeats this with the large backlog.
+/// Stores a small backlog of messages and measures the cluster. Then grows the backlog to its large
+/// size and measures again.
 ///
 /// # Errors
 /// Returns an error if messages are rejected or a load run fails.
@@ -115,8 +122,8 @@ async fn run_stage(
     let filled = target.current_stats()?;
     sleep(params.settle_delay).await;
     let settled = target.current_stats()?;
-    // Wait for background work to finish, to measure the cost of holding messages rather than of
-    // writing them.
+    // Wait until the nodes have finished their background work. The benchmark should measure the
+    // cost of keeping stored messages, not the cost of writing them.
     let idle_wait = match params.runs {
         0 => Duration::ZERO,
         _ => target.wait_until_idle().await?,

@@ -1,5 +1,5 @@
-//! Backoff for rejected messages in a closed loop. A rejected message's window slot stays unused
-//! for a while, so that senders do not flood the relay.
+//! Backoff for senders that keep a fixed number of messages in flight. After a rejection, a sender
+//! waits before it replaces the rejected message, so that it does not flood the relay.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -7,18 +7,21 @@ use tokio::time::{Instant, sleep};
 
 use super::counters::Counters;
 
-/// The number of deliveries to wait for before retrying a full mailbox, which is 75% of its
-/// 10,000-message quota. A full mailbox rejects everything in flight, so it should fill rarely, but
-/// its recipient should not run out of messages.
+/// The number of deliveries that a sender waits for before it sends to a full mailbox again. It is
+/// 75% of a mailbox's quota of 10,000 messages.
+///
+/// A smaller value would fill the mailbox more often, and a full mailbox rejects every message in
+/// flight. A larger value could leave the recipient without messages to read.
 const DELIVERIES_BEFORE_RETRY: u64 = 7_500;
 /// The maximum backoff after a `mailbox_full` rejection. It equals the relay's `Retry-After` value.
 const MAX_MAILBOX_FULL_BACKOFF: Duration = Duration::from_secs(1);
 /// The backoff after other rejections, such as those caused by an election or a full queue.
 const DEFAULT_BACKOFF: Duration = Duration::from_millis(100);
-/// The interval between checks of whether a backoff has ended.
+/// The interval at which a sender checks whether its backoff after a rejected message has ended.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The delivery count or deadline at which a window slot may be used again.
+/// The condition for sending a new message in place of a rejected one. It is met when either the
+/// delivery count or the deadline is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RetryCondition {
     delivered: u64,
@@ -41,18 +44,20 @@ impl RetryCondition {
     }
 }
 
-/// The window slots that are backing off.
+/// A sender's active backoffs, one for each rejected message. Each backoff delays the sending of
+/// one new message.
 #[derive(Debug, Default)]
 pub(crate) struct BackoffSlots(Vec<RetryCondition>);
 
 impl BackoffSlots {
-    /// Starts the backoff of one slot after a rejection with the given error code.
+    /// Starts a backoff for one message that was rejected with the given error code.
     pub(crate) fn park(&mut self, code: &str, counters: &Counters) {
         let delivered = counters.delivered.load(Ordering::Relaxed);
         self.0.push(RetryCondition::for_rejection(code, delivered, Instant::now()));
     }
 
-    /// Releases the slots whose backoff has ended, and returns their number.
+    /// Removes the backoffs that have ended and returns their number. The sender may send that many
+    /// new messages.
     pub(crate) fn release_ready(&mut self, counters: &Counters) -> u32 {
         if self.0.is_empty() {
             return 0;
@@ -68,7 +73,8 @@ impl BackoffSlots {
     }
 }
 
-/// Waits for the backoff that applies to the error code, or until the run ends.
+/// Waits after a rejected message, for a time that depends on the error code. Returns early if the
+/// benchmark ends.
 pub(crate) async fn back_off(code: &str, counters: &Counters) {
     let mut slots = BackoffSlots::default();
     slots.park(code, counters);

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use super::traffic::TrafficConfig;
 use crate::load::histogram::LatencyHistogram;
 
-/// The fields of a frame or REST response that the load generator needs.
+/// The fields of a WebSocket frame or REST response that the load generator reads. All other fields
+/// are ignored.
 #[derive(Debug, Deserialize)]
 pub(crate) struct FrameSummary<'a> {
     #[serde(borrow, rename = "type")]
@@ -111,8 +112,9 @@ impl Counters {
         }
     }
 
-    /// Records a delivery with sequence number `seq`, and returns the next expected number. All
-    /// messages have the same priority, so the numbers are consecutive.
+    /// Records the delivery of the message with sequence number `seq`, and returns the sequence
+    /// number expected next. A mailbox's numbers are consecutive, because all benchmark messages
+    /// have the same priority.
     pub(crate) fn record_delivered(&self, id: &str, seq: u64, expected_seq: u64) -> u64 {
         self.delivered.fetch_add(1, Ordering::Relaxed);
         if seq != expected_seq {

@@ -27,11 +27,11 @@ use crate::wire::{
 
 /// The number of devices that are connected concurrently.
 pub(crate) const SETUP_CONCURRENCY: usize = 64;
-/// The timeout for one request, such as connecting a device.
+/// The timeout for one request of the load generator, such as connecting a device.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for all mailboxes to become empty after a run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval between polls.
+/// The interval between checks of whether all messages are delivered and the mailboxes are empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Opens a WebSocket for each device, concurrently.
@@ -66,7 +66,8 @@ pub(crate) enum SenderConnection {
     Rest(Vec<RestClient>),
 }
 
-/// The sending devices of a load run, and the recipients that empty its mailboxes.
+/// All simulated devices of a benchmark run: the senders, and the recipients that read and
+/// acknowledge their messages.
 pub(crate) struct Fleet {
     pub(crate) counters: Arc<Counters>,
     pub(crate) connections: Vec<SenderConnection>,
@@ -142,8 +143,8 @@ impl Fleet {
         })
     }
 
-    /// Waits until all accepted messages are delivered and every mailbox is empty. Returns the time
-    /// waited.
+    /// Waits until all accepted messages are delivered and every mailbox is empty. Returns how long
+    /// that took.
     pub(crate) async fn drain(mut self) -> Result<Duration> {
         let started = Instant::now();
         let outstanding = || {

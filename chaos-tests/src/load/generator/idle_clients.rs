@@ -1,4 +1,5 @@
-//! Idle clients, whose connections carry only pings.
+//! Simulated clients that stay connected but exchange only pings, to measure the cost of idle
+//! connections.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -39,13 +40,13 @@ const RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Distribution {
-    /// Connect all clients to the first node.
+    /// Connect all idle clients to the first node of the cluster.
     First,
-    /// Spread clients over all nodes, round-robin.
+    /// Spread the idle clients evenly over all nodes of the cluster.
     All,
 }
 
-/// The kind of idle client.
+/// The kind of client that holds an idle connection: a WebSocket device or an MQTT radio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientKind {
@@ -81,7 +82,8 @@ impl IdleClients {
     ) -> Result<Self> {
         let connect = async |dial, device: Device| {
             let mut socket = WsClient::connect(dial, &device.api_key, AckMode::Explicit).await?;
-            // Read and discard messages until the connection closes.
+            // Return a future that keeps the idle connection open by reading and discarding frames
+            // until it closes.
             Ok(async move { while socket.next_text().await.is_ok() {} })
         };
         Self::connect_all(endpoints, distribution, devices, connect).await
@@ -99,8 +101,8 @@ impl IdleClients {
         Self::connect_all(endpoints, distribution, numbers, connect).await
     }
 
-    /// Registers radios by connecting each briefly, a few at a time. A node might retain the memory
-    /// of many simultaneous connections.
+    /// Registers radios by connecting and disconnecting each one. Only a few connect at a time,
+    /// because a node might keep the memory that many simultaneous connections needed.
     pub(crate) async fn preregister_radios(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -158,7 +160,8 @@ impl IdleClients {
     }
 }
 
-/// Connects a radio, retrying while the cluster rejects it as busy.
+/// Connects a simulated radio over MQTT. Retries until the timeout if the cluster rejects the
+/// connection because it is busy.
 async fn connect_radio_with_retry(
     dial: DialOptions,
     number: u32,
@@ -177,7 +180,7 @@ async fn connect_radio_with_retry(
 /// The loopback source addresses of a set of idle clients.
 #[derive(Clone, Copy, Debug)]
 struct SourceAddrs {
-    /// The second and third octets of the addresses.
+    /// The values of `x` and `y` in the source addresses `127.x.y.*`.
     network: [u8; 2],
 }
 
@@ -189,8 +192,8 @@ impl SourceAddrs {
         Self { network: [rng.random_range(64..=250), rng.random()] }
     }
 
-    /// Returns the source address of a connection. Several are needed because each address has only
-    /// tens of thousands of ephemeral ports.
+    /// Returns the source IP address for the connection with this number. Connections use several
+    /// addresses, because each address has only tens of thousands of ephemeral ports.
     fn for_connection(self, number: u32) -> IpAddr {
         let [second, third] = self.network;
         IpAddr::V4(Ipv4Addr::new(

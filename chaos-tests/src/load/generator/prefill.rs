@@ -14,18 +14,20 @@ use crate::wire::{
     registration::{register_devices, register_named_devices},
 };
 
-/// The number of messages in flight on each connection.
+/// The maximum number of messages per connection that wait for a response while the mailboxes are
+/// being filled.
 const MAX_IN_FLIGHT: u64 = 64;
-/// The maximum number of retries per sender. Some are expected while leadership moves after
-/// startup.
+/// The maximum number of times that one sender resends rejected messages. Some rejections are
+/// normal while Raft leaders change after the cluster starts.
 const MAX_RETRIES: u32 = 1_000;
 /// The prefix of each message id, which is followed by the message number.
 const MESSAGE_ID_PREFIX: &str = "fill-";
 
-/// The size and shape of a backlog to create.
+/// A backlog of undelivered messages to store before a benchmark: the number of messages, their
+/// size and the number of mailboxes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prefill {
-    /// The total number of stored messages when the prefill is complete.
+    /// The total number of stored messages once the mailboxes have been filled.
     pub(crate) messages: u64,
     /// The number of recipient mailboxes, used round-robin.
     pub(crate) mailboxes: u32,
@@ -34,9 +36,11 @@ pub(crate) struct Prefill {
 }
 
 impl Prefill {
-    /// Sends the messages numbered `from` and higher, and waits until all are accepted.
+    /// Fills the mailboxes by sending the messages numbered `from` and higher, and waits until the
+    /// relay has accepted all of them.
     pub(crate) async fn run(&self, endpoints: &[ClientEndpoint], from: u64) -> Result<()> {
-        // Register the recipients, because unregistered ids have only a small quota.
+        // Register the recipients first, because the mailbox of an unregistered device has only a
+        // small quota.
         let mailboxes_used =
             |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
         register_named_devices(
@@ -62,8 +66,8 @@ impl Prefill {
     }
 }
 
-/// Returns the prefix of recipient ids. It is the same for all stages of a run, but differs between
-/// runs on a long-lived cluster.
+/// Returns the prefix of the recipients' device ids. It contains the process id, so it stays the
+/// same during one benchmark but differs between benchmarks on the same cluster.
 fn recipient_prefix() -> String {
     format!("fill-to-{}", std::process::id())
 }
@@ -93,8 +97,8 @@ async fn send_messages(
         }
         match read_rejection(&mut socket).await? {
             None => in_flight -= 1,
-            // Sends can be rejected while leadership settles. The message id makes a retry
-            // idempotent.
+            // Resend the rejected message. Rejections can occur while Raft leaders are still
+            // changing. The retry uses the same message id, so it cannot create a duplicate.
             Some(number) => {
                 retries += 1;
                 ensure!(
@@ -108,8 +112,8 @@ async fn send_messages(
     }
 }
 
-/// Reads one response. Returns `None` if the message was accepted, or the number of the rejected
-/// message.
+/// Reads the response to one sent message. Returns the message's number if it was rejected, or
+/// `None` if it was accepted.
 async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
     let text = socket.next_text().await?;
     let frame = parse_summary(&text)?;

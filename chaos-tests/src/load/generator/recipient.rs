@@ -11,7 +11,8 @@ use crate::wire::{RestClient, WsClient};
 
 /// The maximum number of messages acknowledged in one frame.
 const MAX_ACK_BATCH: usize = 64;
-/// The number of messages requested per poll, which is the maximum that the API allows.
+/// The number of messages that a recipient asks for in each REST poll. It is the maximum that the
+/// API allows.
 const MAX_POLL_MESSAGES: usize = 1_000;
 /// The long-poll wait time, in seconds.
 const POLL_WAIT_SECONDS: u64 = 30;
@@ -108,7 +109,8 @@ impl AckBatch {
         self.count += 1;
     }
 
-    /// Returns the finished JSON and starts a new batch.
+    /// Returns the JSON of the acknowledgement for all message ids added so far, and starts a new,
+    /// empty batch.
     fn take(&mut self) -> String {
         self.count = 0;
         let mut text = std::mem::replace(&mut self.text, self.prefix.to_owned());

@@ -22,7 +22,8 @@ pub(crate) struct ScheduledMessage {
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     queue: Mutex<VecDeque<ScheduledMessage>>,
-    /// One permit per queued message. Closing the queue adds one permit per consumer.
+    /// A semaphore that wakes consumers, with one permit per queued message. Closing the queue adds
+    /// one permit per consumer, so that each consumer wakes and finds the queue empty.
     available: Semaphore,
 }
 
@@ -87,7 +88,8 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap().id, "1");
         queue.close(2);
         assert_eq!(queue.recv().await.unwrap().id, "2");
-        // `try_recv` must not consume the permits that signal the end to other consumers.
+        // The queue is now closed and empty. `try_recv` must not use up the semaphore permits that
+        // wake both consumers, so both `recv` calls must still return.
         assert!(queue.try_recv().is_none());
         assert!(queue.recv().await.is_none());
         assert!(queue.recv().await.is_none());

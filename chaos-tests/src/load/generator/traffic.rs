@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// The default number of sending devices, 4 on each of 3 nodes. More would mostly measure socket
-/// overhead, and fewer would hit the relay's per-connection limit on messages in flight.
+/// The default number of sending devices: 4 for each of 3 nodes. With more devices, the benchmark
+/// would mostly measure socket overhead. With fewer, they would reach the relay's limit on messages
+/// in flight per connection.
 pub const DEFAULT_SENDERS: u32 = 12;
 
-/// The transport that clients use to reach the relay.
+/// The protocol that the benchmark's clients use to reach the relay: WebSocket or REST.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientTransport {

@@ -53,8 +53,8 @@ impl JwtIssuer {
     }
 }
 
-/// Allocates a packet id, which is one update of the account's entity. Retries while the cluster is
-/// unavailable.
+/// Allocates a Meshtastic packet id for a web user, which causes exactly one write to the user's
+/// account. Retries while the cluster is unavailable.
 pub(crate) async fn allocate_packet_id(rest: &mut RestClient, token: &str) -> Result<()> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     rest.set_api_key(token);
