@@ -103,11 +103,8 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
                 "message data is stored unencrypted: {:?}",
                 scan.locations
             );
-            assert!(
-                scan.decrypted.is_disjoint(&canaries.names_with(Retention::Never)),
-                "{:?}",
-                scan.locations
-            );
+            let never_stored = canaries.names_with(Retention::Never);
+            assert!(scan.decrypted.is_disjoint(&never_stored), "{:?}", scan.locations);
             if scan.decrypted.is_superset(&expected) { Ok(()) } else { Err(scan) }
         });
     }
@@ -145,10 +142,8 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         assert_eq!(scan.decrypted, device_canaries, "{:?}", scan.locations);
     }
 
-    for (source, text) in collect_operator_output(dir.path(), &nodes, token)
-        .into_iter()
-        .chain([collect_traces(&traces)])
-    {
+    let output = collect_operator_output(dir.path(), &nodes, token);
+    for (source, text) in output.into_iter().chain([collect_traces(&traces)]) {
         let lines = matcher.matching_lines(&text);
         assert!(lines.is_empty(), "{source}:\n{}", lines.join("\n"));
     }

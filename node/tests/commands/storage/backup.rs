@@ -174,18 +174,12 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     let after = count.load(Ordering::Relaxed);
     stop.store(true, Ordering::Relaxed);
     let accepted = sender.join().unwrap();
-    let old_max_seq: u64 = devices
-        .recipients
-        .iter()
-        .map(|(name, key)| fetch_pending(&node, name, key).last().map_or(0, |(_, seq)| *seq))
-        .max()
-        .unwrap();
+    let pending = devices.recipients.iter().flat_map(|(name, key)| fetch_pending(&node, name, key));
+    let old_max_seq = pending.map(|(_, seq)| seq).max().unwrap();
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
-    eprintln!(
-        "accepted messages: {before} before the backup, {after} at its end, {} in total",
-        accepted.len()
-    );
+    let total = accepted.len();
+    eprintln!("accepted messages: {before} before the backup, {after} at its end, {total} in all");
 
     assert_eq!(manifest["shards"], support::SHARDS);
     let backed_up = manifest["total"]["messages"].as_u64().unwrap() as usize;
@@ -208,19 +202,10 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         for (name, key) in &devices.recipients {
             found.extend(fetch_pending(&node, name, key).into_iter().map(|(id, _)| id));
         }
-        assert_eq!(
-            found.len(),
-            backed_up,
-            "the restored {size}-node cluster should hold the manifest's message count"
-        );
+        assert_eq!(found.len(), backed_up, "messages restored to the {size}-node cluster");
         for (_, id) in &accepted[..before] {
-            let is_restored = found.contains(id);
-            assert_eq!(
-                is_restored,
-                *id != acknowledged_before,
-                "message {id} should be restored to the {size}-node cluster unless it was \
-                 acknowledged"
-            );
+            let was_pending = *id != acknowledged_before;
+            assert_eq!(found.contains(id), was_pending, "message {id} in the {size}-node cluster");
         }
         // The restored cluster delivers a message again if the message was acknowledged only after
         // the backup was taken.
@@ -229,11 +214,8 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
         let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
         assert_eq!(id, "new");
-        assert!(
-            seq > 1 << 32 && old_max_seq < 1 << 32,
-            "new sequence number {seq} should be above 2^32, and old maximum {old_max_seq} \
-             below it"
-        );
+        assert!(seq > 1 << 32, "the new sequence number {seq} should be above 2^32");
+        assert!(old_max_seq < 1 << 32, "the old maximum {old_max_seq} should be below 2^32");
         dev.interrupt();
         assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     }
