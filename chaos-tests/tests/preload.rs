@@ -41,8 +41,8 @@ fn child() {
     match step.as_str() {
         "writes" => run_writes(dir),
         "resumes" => {
-            // Data written by an earlier process is still unsynced, and a later process can sync
-            // it.
+            // Sync a file that an earlier process wrote but did not sync. The file's data must then
+            // survive a simulated power cut.
             File::open(dir.join("sub/left")).unwrap().sync_all().unwrap();
         }
         "fails" => assert_injected_errors(dir),
@@ -86,8 +86,8 @@ fn assert_injected_errors(dir: &Path) {
         Err(rustix::io::Errno::NOSPC),
         "the fault should be injected, because rustix calls the C library"
     );
-    // The first write is partial, the second fails, and the third succeeds because the rule has
-    // expired.
+    // The injected "disk full" fault affects two writes. The first write stores only part of its
+    // data, and the second write fails. The third write succeeds.
     assert_eq!((&file).write(b"1234").unwrap(), 2);
     assert_eq!((&file).write(b"34").unwrap_err().kind(), ErrorKind::StorageFull);
     assert_eq!((&file).write(b"34").unwrap(), 2);
@@ -145,9 +145,9 @@ fn power_cut_preserves_only_synced_data() -> Result<()> {
     assert_content("old", Some("old"));
     assert_content("cut", Some("c"));
     assert_content("torn", Some(""));
-    // The fault library keeps the data that would survive a power cut in a shadow directory. The
-    // power cut must empty that directory, so that the library starts again from the surviving
-    // files.
+    // Check that the simulated power cut emptied the shadow directory. The fault injection library
+    // uses that directory to record which data would survive a power cut. After a power cut, the
+    // library must start again from the surviving files.
     ensure!(fs::read_dir(&disk.shadow_dir)?.next().is_none());
     Ok(())
 }
@@ -200,7 +200,8 @@ fn later_sync_does_not_restore_data_lost_by_failed_sync() -> Result<()> {
     disk.set_rules("sync lost EIO count=1")?;
     run_child(&disk, "loses")?;
     power_cut::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
-    // The file's length may survive, but its content must be lost.
+    // The data from the failed sync must be lost. The file may keep its length, but it must contain
+    // only zeros.
     let remaining = read_file(&disk, "lost").unwrap_or_default();
     ensure!(remaining.bytes().all(|byte| byte == 0), "{remaining}");
     Ok(())

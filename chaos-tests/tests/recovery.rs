@@ -1,12 +1,13 @@
 //! Measures the time, disk reads and network traffic that a node needs to recover from each kind of
 //! fault.
 //!
-//! Prints the table in `docs/guarantees.md`. Fails if a briefly absent node is re-seeded instead of
-//! catching up from the log, or if data loss goes undetected. The test takes over a minute, so it
-//! runs only with `-- --ignored`.
+//! The test prints the table for `docs/guarantees.md`. It fails if data loss goes undetected. It
+//! also fails if a node that was down briefly copies all data from the leader again, instead of
+//! catching up from the Raft log. The test takes over a minute, so it runs only with
+//! `-- --ignored`.
 //!
-//! The test has its own `main`, because the partition case needs a separate network namespace. That
-//! case is skipped if the system does not allow namespaces.
+//! The test has its own `main`, because the network partition case needs a separate network
+//! namespace. That case is skipped if the system does not allow namespaces.
 
 mod support;
 
@@ -41,7 +42,8 @@ const WORKLOAD: WorkloadConfig = WorkloadConfig {
     ..WorkloadConfig::light()
 };
 
-/// Metric that counts replicas found corrupt, each of which is re-seeded.
+/// Name of the metric that counts corrupt replicas. A node discards each such replica and copies it
+/// again from the leader.
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 const MIB: u64 = 1 << 20;
@@ -68,7 +70,7 @@ const SETTINGS: [(&str, &str); 4] = [
 struct IoStats {
     /// Bytes read from files.
     read_bytes: u64,
-    /// Bytes received on the lanes that carry the Raft log.
+    /// Bytes received on the node-to-node streams that carry the Raft log.
     log_bytes: u64,
     /// Bytes received on the bulk connection, which carries snapshots.
     bulk_bytes: u64,
@@ -169,11 +171,11 @@ struct Case {
     data_loss: DataLoss,
 }
 
-/// The amount of already stored data that a fault destroys on the node.
+/// How much of a node's stored data a fault destroys: none, some or all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DataLoss {
     None,
-    /// Some of the node's replicas lose data.
+    /// Some of the node's replicas lose stored data, but the disk is not lost completely.
     Partial,
     Total,
 }
@@ -223,8 +225,9 @@ const CASES: [Case; 5] = [
     },
 ];
 
-/// The power loss case. It runs in a separate cluster, because the fault library reads data before
-/// it is overwritten and so inflates the read counts.
+/// The test case in which a node loses power. It runs in a separate cluster, because it needs the
+/// disk fault injection library. That library reads data before the data is overwritten, which
+/// would increase the disk reads measured in the other cases.
 const POWER_LOSS: Case = Case {
     name: "power loss (includes reads by the fault library)",
     faults: || vec![Fault::PowerCut { nodes: vec![NODE], unsynced: UnsyncedWrites::Lost, seed: 1 }],

@@ -23,7 +23,8 @@ use tempfile::TempDir;
 const ENTRY_BYTES: usize = 1024;
 /// Number of shards in a default cluster. Each shard appends one batch per round.
 const GROUPS: u32 = 16;
-/// Number of entries between log purges, which limit the number of files in a long run.
+/// Number of entries that the benchmark appends to a Raft group between two purges of old log
+/// entries. Purging limits the number of log files in a long run.
 const RETAINED_ENTRIES: u64 = 100_000;
 
 fn bench_dir() -> TempDir {

@@ -20,7 +20,7 @@ use heliograph_storage::{GroupId, GroupState, MemoryStateDisk, MemoryStore};
 const BATCH_SIZE: usize = 128;
 /// Content size in bytes, typical of a short encrypted text message.
 const CONTENT_BYTES: usize = 512;
-/// Number of messages already pending before the measurement starts.
+/// Number of undelivered messages that are stored in the mailboxes before the measurement starts.
 const BACKLOG: usize = 10_000;
 
 struct MessageGenerator {

@@ -70,8 +70,8 @@ impl Node {
     }
 }
 
-/// Builds a key shaped like a message row's key: slot, mailbox hash, kind, priority and sequence
-/// number.
+/// Builds a key with the same layout as the key of a stored message. The parts are: slot (the hash
+/// bucket that selects the shard), mailbox hash, row kind, priority and sequence number.
 fn key(number: u64) -> Bytes {
     let mut mailbox = number % MAILBOXES;
     let hash = splitmix64(&mut mailbox);

@@ -18,7 +18,7 @@ pub const MAILBOXES: u32 = 48;
 /// Interval between probe messages. Probes do not wait for earlier responses, so server and client
 /// timeouts do not affect the measurement.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time for a mailbox to accept messages again.
+/// Maximum time for a mailbox to accept messages again after a node is killed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `kills` failover tests and appends each result to `results`. Each killed node restarts and
@@ -39,7 +39,8 @@ pub async fn run<C: Cluster>(
         let publishers = wait_until_all_accept(publishers, Instant::now()).await?.0;
         let start = Instant::now();
         tokio::task::block_in_place(|| cluster.kill(victim))?;
-        // The node has exited, so only the surviving nodes can accept these messages.
+        // Measure how long it takes until every mailbox accepts messages again. The killed node has
+        // already exited, so only the surviving nodes can accept them.
         let (_, max_downtime) = wait_until_all_accept(publishers, start).await?;
         results.push(FailoverResult {
             groups_led: leaders[victim],
@@ -56,7 +57,8 @@ fn node_with_most_leaders(leaders: &[u32; NODES]) -> usize {
     (0..NODES).max_by_key(|node| leaders[*node]).unwrap_or_default()
 }
 
-/// Connects one publisher per probed mailbox to the nodes that will not be killed.
+/// Opens one publishing connection for each mailbox that the failover test uses. No connection goes
+/// to `victim`, the node that the test will kill.
 async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Vec<C::Publisher>> {
     let survivors: Vec<usize> = (0..NODES).filter(|node| *node != victim).collect();
     let mut publishers = Vec::new();
@@ -66,8 +68,8 @@ async fn connect_publishers<C: Cluster>(cluster: &C, victim: usize) -> Result<Ve
     Ok(publishers)
 }
 
-/// Probes every mailbox until it accepts a message. Returns the publishers and the time from
-/// `start` until the last acceptance.
+/// Sends test messages to every mailbox until each mailbox has accepted one. Returns the
+/// publishers, and the time from `start` until the last mailbox accepted a message.
 async fn wait_until_all_accept<P: Publisher>(publishers: Vec<P>, start: Instant) -> Result<(Vec<P>, Duration)> {
     let mut tasks = JoinSet::new();
     for (mailbox, publisher) in (0..).zip(publishers) {

@@ -23,7 +23,7 @@ const SEND_QUEUE_CAPACITY: usize = 100_000;
 /// Maximum time to wait for confirmations and deliveries after the last message is sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The way a load test paces its messages.
+/// How a load test decides when to send the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadMode {
     /// Keeps this many messages in flight, sending a new one after each response.
@@ -35,7 +35,8 @@ pub enum LoadMode {
 /// Parameters of one load test.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadPlan {
-    /// Closed-loop or open-loop pacing.
+    /// Whether the test keeps a fixed number of messages in flight (closed loop) or sends at a
+    /// fixed rate (open loop).
     pub mode: LoadMode,
     /// Number of mailboxes, which receive messages in round-robin order.
     pub mailboxes: u32,

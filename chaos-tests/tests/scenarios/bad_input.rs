@@ -389,7 +389,8 @@ async fn check_extreme_numbers(node: SocketAddr, device: &Device) -> Result<()> 
     let reply = rest.post(path, &json!({"seqs": seqs}), TIMEOUT).await?;
     ensure!(reply.status == StatusCode::OK && reply.body["acknowledged"] == 0, "{reply:?}");
 
-    // A device that claims to have received `u64::MAX` still gets new messages.
+    // Connect as a device that reports `u64::MAX` as the last sequence number it has received. The
+    // device must still get new messages.
     let mut socket = WsClient::connect_unauthenticated(DialOptions::new(node, TIMEOUT)).await?;
     let auth = json!({"type": "auth", "token": key, "ack": "explicit", "received": seqs});
     socket.send(&auth).await?;
@@ -439,7 +440,8 @@ async fn open_idle_sockets(node: SocketAddr) -> Result<Vec<TcpStream>> {
 async fn wait_for_close(streams: Vec<TcpStream>) -> Result<()> {
     let drains = streams.into_iter().map(|mut stream| async move {
         let mut chunk = [0; 1024];
-        // The server may send a response first. A reset also counts as a close.
+        // Read and discard data until the server closes the socket, because the server may send a
+        // response first. A connection reset also counts as closed.
         while matches!(stream.read(&mut chunk).await, Ok(read) if read > 0) {}
     });
     let all = futures_util::future::join_all(drains);
@@ -462,7 +464,8 @@ async fn bad_input_is_rejected_without_affecting_other_clients() -> Result<()> {
         scenario.cluster.keep_logs();
     }
     outcome?;
-    // Every node must still be the same process and must not have buffered the large bodies.
+    // Check that no node has restarted, and that no node has kept the oversized request bodies in
+    // memory.
     for (before, after) in before.iter().zip(heap_sizes(&scenario)?) {
         ensure!(
             after < before + MAX_HEAP_GROWTH_BYTES,

@@ -29,8 +29,9 @@ const EXPECTATION: Expectation =
 /// Another client sends a message that is not part of the workload.
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_lost_and_forged_messages() -> Result<()> {
-    // The checker sees a gap in the sequence numbers only if later messages of the same priority
-    // follow the stolen messages. One recipient of each kind is enough for this test.
+    // Use few mailboxes, so that each gets many messages. The delivery checker notices the messages
+    // that the attacker removed only if later messages of the same priority follow them. One
+    // recipient of each client type is enough for this test.
     let config = WorkloadConfig {
         mailboxes: 4,
         send_interval: Duration::from_millis(125),

@@ -36,16 +36,17 @@ const EXPECTATION: Expectation =
 /// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Size of a restored stale page, equal to the page cache's page size.
+/// Size of the part of a file that the test replaces with older content to simulate a lost write.
+/// It equals the page size of the kernel's page cache.
 const PAGE_BYTES: usize = 4096;
 /// Block size in which snapshots are read.
 const SNAPSHOT_BLOCK_BYTES: usize = 64 * 1024;
-/// Offsets to try corrupting, in sixteenths of a file's used length. Several are needed because
-/// some bytes are unused.
+/// Positions at which the test tries to corrupt a file, in units of 1/16 of the file's used length.
+/// The test needs several positions, because some parts of a file hold no needed data.
 const OFFSET_SIXTEENTHS: [usize; 7] = [9, 5, 12, 3, 14, 7, 1];
 
-/// Settings with small files and frequent checkpoints, snapshots and scrubs, so that a short run
-/// exercises all of them.
+/// Node settings that make storage files small, and make checkpoints, snapshots and background
+/// checksum scans frequent. A short test run then includes all of these operations.
 const SETTINGS: [(&str, &str); 6] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "1s"),
@@ -55,9 +56,11 @@ const SETTINGS: [(&str, &str); 6] = [
     ("HELIOGRAPH_STORAGE__SCRUB_RATE", "64MiB"),
 ];
 
-/// Metric that counts replicas found corrupt, each of which is re-seeded.
+/// Name of the metric that counts corrupt replicas. A node discards each such replica and copies it
+/// again from the leader.
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
-/// Metric that counts corruptions found by the scrubber.
+/// Name of the metric that counts the corruptions found by the scrubber, a background task that
+/// verifies the checksums of stored data.
 const SCRUB_CORRUPTIONS_METRIC: &str = "heliograph_cluster_scrub_corruptions_total";
 
 /// A way to corrupt a file.
@@ -100,8 +103,9 @@ const FILE_KINDS: [FileKind; 3] = [
         max_offset: usize::MAX,
         expected_log: "state store is unreadable",
     },
-    // Corrupt only the first block, because startup checks only a snapshot's ends. The snapshot
-    // might be replaced before a scrub or a read reaches its middle.
+    // Corrupt only the first block of a snapshot. At startup, a node checks only the start and the
+    // end of each snapshot. Corruption in the middle might never be found, because a newer snapshot
+    // could replace the file first.
     FileKind {
         name: "a snapshot",
         directory: "snapshots",
@@ -114,8 +118,8 @@ const FILE_KINDS: [FileKind; 3] = [
 type FileContents = BTreeMap<PathBuf, Vec<u8>>;
 
 impl FileKind {
-    /// Returns the nonempty files of this kind, fullest first, because an old segment may no longer
-    /// be needed.
+    /// Returns the path and content of each nonempty file of this kind. The file with the most data
+    /// comes first, because the node may no longer need an old log segment.
     fn files(&self, data_dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(data_dir.join(self.directory))? {
@@ -136,10 +140,10 @@ fn used_len(content: &[u8]) -> usize {
     content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// Returns a copy of `original` that is corrupted at `sixteenths`/16 of its first `max_offset`
-/// bytes.
+/// Returns a corrupted copy of the file content `original`.
 ///
-/// Returns `None` if the corruption would change nothing.
+/// Only the first `max_offset` bytes can be corrupted. `sixteenths` selects the position in that
+/// range: for example, 8 is the middle. Returns `None` if the corruption would change nothing.
 fn corrupt_bytes(
     original: &[u8],
     before: &[u8],
@@ -153,8 +157,8 @@ fn corrupt_bytes(
         Corruption::BitFlip => *content.get_mut(offset)? ^= 0x20,
         Corruption::Truncation => content.truncate(offset),
         Corruption::StalePage => {
-            // Pad the older version of the file with zeros, because the parts written since then
-            // contained zeros before.
+            // Extend the older version of the file with zeros to the current length. Any part of
+            // the file that was added since then counts as zeros in the older version.
             let mut before = before.to_vec();
             before.resize(original.len(), 0);
             // Restore at most half of a small file. Restoring all of it would give a valid older
@@ -189,10 +193,10 @@ fn find_old_version<'a>(files: &'a FileContents, file: &Path) -> Option<(&'a Pat
     found.map(|(path, content)| (path.as_path(), &content[..]))
 }
 
-/// Returns the files of the stopped node in which `heliograph verify` finds corruption of needed
-/// data.
+/// Runs `heliograph verify` on the stopped node, and returns the files in which data that the node
+/// still needs is corrupt.
 ///
-/// Corruption in obsolete parts of the log is ignored.
+/// Corruption in obsolete parts of the Raft log is ignored.
 fn find_harmful_corruption(cluster: &LocalCluster) -> Result<Vec<PathBuf>> {
     let mut command = Command::new(cluster.initial_binary()?);
     command.arg("verify").arg(&cluster.node(NODE)?.data_dir).args(["--output", "json"]);
@@ -220,7 +224,7 @@ fn corrupt_file(
     for (path, original) in kind.files(data_dir)? {
         let old_version = find_old_version(before, &path);
         if snapshot_group(&path).is_some() && old_version.is_none_or(|(before, _)| before == path) {
-            continue; // This snapshot has no older version to copy a page from.
+            continue; // Skip this snapshot: simulating a lost write needs an older one.
         }
         for sixteenths in OFFSET_SIXTEENTHS {
             let old_version = old_version.map_or(&[][..], |(_, content)| content);
@@ -240,10 +244,11 @@ fn corrupt_file(
     bail!("found no offset at which {corruption:?} affects needed data")
 }
 
-/// Corrupts a blob chunk that the stopped node needs, and returns the chunk's path and original
-/// content.
+/// Corrupts one chunk file of a large message that the stopped node still needs. Returns the file's
+/// path and original content.
 ///
-/// Chunks never change, so a stale page is simulated with zeros.
+/// A chunk file is written only once and has no older version. A lost write is therefore simulated
+/// by writing zeros.
 fn corrupt_blob_chunk(
     cluster: &LocalCluster,
     corruption: Corruption,
@@ -252,20 +257,22 @@ fn corrupt_blob_chunk(
         let replicas = cluster.read_digests(NODE)?;
         anyhow::Ok(replicas.iter().map(|replica| replica.missing_blobs).sum::<u64>())
     };
-    // The most recent blobs may not have reached this node yet.
+    // Count the large messages whose content is already missing before the corruption. The content
+    // of the newest messages may not have reached this node yet.
     let missing_before = count_missing()?;
     let mut chunks = Vec::new();
     for group in fs::read_dir(cluster.node(NODE)?.data_dir.join("blobs"))? {
         chunks.extend(fs::read_dir(group?.path())?.collect::<Result<Vec<_>, _>>()?);
     }
-    // Try the oldest chunks first, because they stay pending. A chunk whose message is acknowledged
-    // would never be fetched again.
+    // Try the oldest chunk files first, because their messages stay unacknowledged. The node would
+    // never repair a chunk whose message has been acknowledged.
     chunks.sort_by_key(fs::DirEntry::file_name);
     for path in chunks.iter().map(fs::DirEntry::path) {
         let original = fs::read(&path)?;
         let content = corrupt_bytes(&original, &[], corruption, OFFSET_SIXTEENTHS[0], usize::MAX);
         fs::write(&path, content.context("every kind of corruption should change a chunk")?)?;
-        // Skip chunks that no replica references anymore.
+        // Use this chunk file only if corrupting it makes a replica report missing data. Otherwise
+        // no replica needs the file, so restore it and try the next file.
         if count_missing()? > missing_before {
             return Ok((path, original));
         }
@@ -274,7 +281,8 @@ fn corrupt_blob_chunk(
     bail!("the node has no referenced blob chunk")
 }
 
-/// Waits until the node has fetched an intact copy of the chunk.
+/// Waits until the node has repaired a corrupted chunk file, so that the file at `path` has its
+/// `original` content again.
 async fn wait_for_chunk_repair((path, original): (PathBuf, Vec<u8>)) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     while !fs::read(&path).is_ok_and(|content| content == original) {
@@ -303,8 +311,8 @@ async fn wait_for_files(data_dir: &Path) -> Result<FileContents> {
     }
 }
 
-/// Waits until the node has replaced one of its snapshots with a newer one. A re-seeded replica
-/// initially has no snapshot.
+/// Waits until the node has replaced one of its Raft snapshots with a newer one. A replica that was
+/// just copied again from the leader has no snapshot at first.
 async fn wait_for_newer_snapshot(data_dir: &Path, before: &mut FileContents) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -369,8 +377,9 @@ async fn corrupt_stopped_node(
     }
     wait_for_chunk_repair(chunk).await?;
     let detected = started.elapsed();
-    // The scrubber may find corruption in a closed segment only after startup. The node is then not
-    // ready until the repair is complete.
+    // Wait until the node is ready again. Corruption in an older log segment may be found only
+    // after startup, by the background checksum scan. The node then reports that it is not ready
+    // until the repair is complete.
     scenario.cluster.wait_ready(NODE).await?;
     eprintln!(
         "{corruption:?} of {}, {}: traffic done {traffic_done:.1?}, corrupted {corrupted:.1?}, \
@@ -382,9 +391,11 @@ async fn corrupt_stopped_node(
     Ok(())
 }
 
-/// Flips bits throughout the running node's newest log segment, since much of it may be obsolete.
+/// Corrupts the newest log segment of a running node, and waits for the repair.
 ///
-/// The scrubber must detect the corruption, and the affected replicas must be re-seeded.
+/// Bits are flipped in many places, because much of the segment may be obsolete. The node's
+/// background checksum scan must detect the corruption. The affected replicas must then be copied
+/// again from their leaders.
 async fn corrupt_running_node(scenario: &mut Scenario) -> Result<()> {
     let replicas = read_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, "").await?;
     let corruptions = read_metric(&scenario.cluster, NODE, SCRUB_CORRUPTIONS_METRIC, "").await?;

@@ -98,7 +98,8 @@ async fn node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Res
             );
         }
     }
-    // A power cut reveals whether the nodes rewrote the data that a failed sync lost.
+    // Cut the power to all nodes, which discards all unsynced data. This checks that the nodes
+    // wrote their data again after a failed sync had lost it.
     let cut =
         Fault::PowerCut { nodes: vec![1, 2, 3], unsynced: UnsyncedWrites::Lost, seed: run.seed };
     scenario.inject(cut).await?;

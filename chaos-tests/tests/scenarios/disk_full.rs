@@ -171,8 +171,9 @@ impl Traffic {
         Ok(accepted)
     }
 
-    /// Sends rounds of messages through `nodes` in turn until exactly `expected` mailboxes accept
-    /// one. Repeating covers rejections during leader changes.
+    /// Sends one message to every mailbox, and repeats this until exactly `expected` mailboxes
+    /// accept their message. Each repetition uses the next node in `nodes`. Repeating is necessary,
+    /// because messages can be rejected while a leader changes.
     async fn send_until_accepted(
         &mut self,
         nodes: &[u16],
@@ -297,8 +298,8 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
     let mut traffic = Traffic::start(cluster).await?;
     traffic.send_until_accepted(&NODES, MAILBOXES, "no node is low on space").await?;
 
-    // A node that is low on space gives up its leaderships, reports the problem, and serves its
-    // clients through other nodes.
+    // Fill most of one node's disk. That node must stop leading Raft groups and report the problem.
+    // It must still serve its clients, by forwarding their requests to other nodes.
     let node = 2;
     let started = Instant::now();
     let target_used = (DISK_SIZES_MIB[0] - MIN_FREE_MIB / 2) * MIB;

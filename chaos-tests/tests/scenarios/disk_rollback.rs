@@ -140,8 +140,8 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.wait_ready(1).await?;
     ensure!(fixture.cluster.status().await?.health != "healthy");
 
-    // Node 1 keeps a copy of its diverged replica in quarantine. That copy must pass
-    // `heliograph verify` and must survive a restart.
+    // Node 1 keeps a separate copy of its replica whose data conflicted with the leader's. That
+    // copy must pass `heliograph verify` and must still exist after a restart.
     fixture.cluster.stop_node(1).await?;
     let mut verify = Command::new(fixture.cluster.initial_binary()?);
     let verified = verify.arg("verify").arg(&fixture.cluster.node(1)?.data_dir).output()?;

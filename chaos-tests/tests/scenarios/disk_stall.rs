@@ -21,7 +21,8 @@ async fn drain_waits_until_stalled_disk_recovers() -> Result<()> {
         LocalCluster::start(ClusterOptions::three_nodes_with_faulty_disks("stall", 1)).await?;
     cluster.wait_healthy(TIMEOUT).await?;
 
-    // There is no traffic, so only the watchdog can notice the stall.
+    // Block all writes to node 1's disk. No client sends messages, so only the node's periodic disk
+    // check can notice the problem.
     cluster.disk(1)?.set_rules("modify * stall")?;
     wait_for_not_ready(&cluster, 1, "the disk is stalled").await?;
     let deadline = Instant::now() + TIMEOUT;

@@ -34,8 +34,9 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
         Scenario::start(ClusterOptions::three_nodes("kill-one"), WorkloadConfig::light()).await?;
     scenario.workload.start_recipients();
     scenario.run_traffic(Duration::from_secs(2)).await?;
-    // Every node leads some shards, so each kill causes elections. Later kills make the cluster
-    // depend on data that restarted nodes caught up on.
+    // Kill and restart each node in turn. Every node leads some shards, so each kill causes
+    // elections. After the first kill, the cluster depends on data that the restarted nodes
+    // received while catching up.
     for node in [1, 2, 3] {
         scenario.inject(kill(&[node])).await?;
         scenario.run_traffic(OBSERVATION_WINDOW).await?;
@@ -44,8 +45,8 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
     }
     let (verdict, report) = scenario.finish(&EXPECTATION).await?;
     assert_passed(&verdict, &report)?;
-    // Each of the 6 kills and restarts has a recorded downtime, and a quorum was available in all
-    // of them.
+    // The test injected 6 faults: 3 kills and 3 restarts. Check that the downtime was recorded for
+    // each fault, and that the cluster always had a quorum.
     ensure!(verdict.downtimes.len() == 6, "{verdict}");
     ensure!(verdict.downtimes.iter().all(|outage| outage.quorum_available), "{verdict}");
     Ok(())

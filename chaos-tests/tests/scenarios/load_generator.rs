@@ -14,7 +14,8 @@ use heliograph_chaos_tests::{
     },
 };
 
-/// Total number of messages in flight, which is more than the number of senders.
+/// Number of messages that all senders together keep in flight. It is larger than the number of
+/// senders, so each sender has several messages in flight.
 const IN_FLIGHT: u32 = 7;
 const SENDERS: u32 = 3;
 /// Open-loop send rate, low enough for a debug build on a busy machine.

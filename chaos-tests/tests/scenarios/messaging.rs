@@ -183,8 +183,8 @@ async fn connected_device_receives_messages_and_ephemeral_frames() -> Result<()>
         let received = next_message(&mut bob_socket).await?;
         ensure!(received.message_id == id && received.seq == i + 1, "{received:?}");
     }
-    // A WebSocket Pong that the client sends early does not count as an acknowledgment. The REST
-    // API must return the messages until Bob acknowledges them.
+    // Bob's WebSocket Pongs do not count as acknowledgments here, because he sent them early. The
+    // REST API must therefore return his messages until he acknowledges them explicitly.
     let ids: Vec<_> = fetch_pending(nodes[0], &bob, 0)
         .await?
         .into_iter()
@@ -227,7 +227,8 @@ async fn backlog_follows_device_across_nodes_and_restart() -> Result<()> {
         send(Protocol::Rest, nodes[i % 3], &from, &to, &format!("m{i}")).await?;
     }
     let mut acked = 0;
-    // The device acknowledges 10 messages on each node, and the next node delivers the rest.
+    // Connect the recipient to each node in turn, and acknowledge 10 messages there. The next node
+    // must deliver only the messages that are still unacknowledged.
     for node in &nodes {
         let backlog = fetch_pending(*node, &to, 0).await?;
         let ids: Vec<_> = backlog.iter().map(|message| message.message_id.clone()).collect();
@@ -277,8 +278,8 @@ async fn backlog_confirmed_only_by_pong_is_returned_by_rest() -> Result<()> {
     for number in 1..=5 {
         send(Protocol::Rest, nodes[0], &alice, &bob, &format!("m{number}")).await?;
     }
-    // Each connection discards its messages and replies to Pings, until the server stops pushing
-    // the backlog.
+    // Act as a client that replies to WebSocket Pings but discards all messages. Reconnect
+    // repeatedly, until the server no longer pushes the pending messages to a new connection.
     let discard = async {
         for node in nodes.iter().cycle() {
             let dial = DialOptions::new(*node, TIMEOUT);

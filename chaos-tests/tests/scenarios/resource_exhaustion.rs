@@ -38,7 +38,8 @@ const NODES: [u16; 3] = [1, 2, 3];
 /// File descriptor limit of each node. The idle sockets per node almost reach this limit.
 const MAX_OPEN_FILES: usize = 768;
 const IDLE_SOCKETS: usize = 700;
-/// Delay before an idle socket reconnects after the server closes it.
+/// Time that the attacking client waits before it reconnects, after the server has closed its idle
+/// connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 /// Length of each message's Base64 content in bytes.
 const CONTENT_BYTES: usize = 60_000;
@@ -262,7 +263,8 @@ async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
         "expected rejections and at most 16 MiB in use, got {rejections} rejections and {used} \
          bytes"
     );
-    // Established and new clients are still served while the greedy connections stay open.
+    // While the attacker's connections still hold memory, the node must serve both an already
+    // connected client and a new client.
     send(&mut established, "after", 20).await?;
     let new_device = register(&mut RestClient::new(node, None), "late", TIMEOUT).await?;
     let body = json!({"recipient_id": "early", "message_id": "late",

@@ -72,8 +72,9 @@ async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     eprintln!("accept latency since the first stop: {latencies}");
     assert_passed(&verdict, &report)?;
     ensure!(latencies.count > 0 && latencies.max < MAX_LATENCY, "{latencies}");
-    // Three recipients use Heliograph's client, one per node, so each must have resumed on another
-    // node.
+    // Three recipients use Heliograph's client library, one on each node. When their node stopped,
+    // they must have resumed their sessions on another node with a ticket (a single-use
+    // reconnection token).
     ensure!(report.resumed.by_ticket > 0, "no client resumed with a ticket: {report:?}");
     Ok(())
 }

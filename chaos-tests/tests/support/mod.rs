@@ -35,7 +35,8 @@ impl RunParams {
     }
 }
 
-/// Checks that the history passed, no message is missing, and no request was unexpectedly rejected.
+/// Checks that the test run violated no delivery guarantee, that no message is missing, and that no
+/// request was unexpectedly rejected.
 pub(crate) fn assert_passed(verdict: &Verdict, report: &WorkloadReport) -> Result<()> {
     ensure!(verdict.passed(), "{verdict}");
     ensure!(report.rejections.is_empty(), "{:?}", report.rejections);

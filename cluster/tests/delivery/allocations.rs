@@ -51,8 +51,8 @@ impl Traffic {
         Self { cluster, alice, recipients, connections, sent: 0 }
     }
 
-    /// Sends `IN_FLIGHT` messages, waits until they are accepted and delivered, and acknowledges
-    /// them.
+    /// Runs one round of the test. Sends `IN_FLIGHT` messages concurrently, waits until their
+    /// recipients have received them, and then acknowledges them.
     async fn run_round(&mut self) {
         let sends = (self.sent..self.sent + IN_FLIGHT).map(|number| {
             let relay = self.cluster.relay(number % NODES);

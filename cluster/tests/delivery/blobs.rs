@@ -1,4 +1,5 @@
-//! Tests for large messages and files, whose content is stored as blobs.
+//! Tests for large messages and files. Their content is stored in blobs, which are kept outside the
+//! Raft log.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::{
     },
 };
 
-/// Time to wait until a replica has noticed blob chunks that are missing or that nothing refers to.
+/// Time that a replica needs to notice missing or unused chunk files of large messages.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
 
 /// Builds a message of `bytes` bytes whose content repeats its id.
@@ -121,8 +122,8 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
             cluster.chunk_counts()[offline] == 1
         })
         .await;
-        // When a read finds a corrupt blob chunk, the node must still return the message and then
-        // repair the chunk.
+        // Corrupt the node's copy of the large message. A read through that node must still return
+        // the message, and the node must then repair its copy.
         cluster.corrupt_chunks(offline);
         let received = bob.receive(&cluster, offline, Duration::ZERO).await;
         assert_eq!(received[0].content.len(), 90_000);
@@ -135,8 +136,8 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
     });
 }
 
-/// Reads a whole blob (large data stored outside the Raft log) through a node, one chunk at a time,
-/// as the frontends do.
+/// Reads all of a blob's content through `node`, one chunk at a time, as the protocol servers do. A
+/// blob is large data that is stored outside the Raft log.
 async fn read_blob(cluster: &Cluster, node: usize, holder: &EntityId, blob: &Blob) -> Vec<u8> {
     let mut content = Vec::new();
     loop {
@@ -156,8 +157,8 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
         let album = EntityId::new(EntityKind(1), bob.id.as_str()).unwrap();
         let chunks = [vec![1; CHUNK_BYTES], vec![2; CHUNK_BYTES], vec![3; 1000]];
         let upload = cluster.node(0).blobs().start_upload(&album).unwrap();
-        // Crash a different node while each chunk is written, so that every replica lacks one chunk
-        // of the blob.
+        // Upload three chunks, each while a different node is down. Every replica then lacks one
+        // chunk of the uploaded data.
         for (index, chunk) in (0..).zip(&chunks) {
             let (offline, node) = (index, (index + 1) % NODES);
             cluster.crash(offline);
@@ -225,7 +226,8 @@ async fn wait_for_alarms_to_clear(cluster: &Cluster) {
     assert_eq!(health(cluster).await, ClusterHealth::Healthy);
 }
 
-/// Starts a cluster in which Bob's mailbox holds a large message followed by a small one.
+/// Starts a cluster and sends Bob a large message and then a small one. Bob reads neither. Returns
+/// the cluster and Bob's device.
 async fn start_with_pending_messages(seed: u64) -> (Cluster, Device) {
     let (cluster, alice, bob) = start_cluster(seed).await;
     cluster.relay(0).send(large_message(&alice, &bob, "large", 90_000), deadline()).await.unwrap();
@@ -244,7 +246,8 @@ async fn lose_every_copy(cluster: &Cluster) {
     eventually("every node reports the loss", || (0..NODES).all(is_raised)).await;
 }
 
-/// Returns, for each of Bob's pending messages, whether its content is lost.
+/// Fetches Bob's unacknowledged messages. Returns one value per message, which is `true` if the
+/// cluster reports the message's content as lost.
 async fn contents_lost(cluster: &Cluster, bob: &Device) -> Vec<bool> {
     let messages = bob.receive(cluster, 1, Duration::ZERO).await;
     messages.iter().map(|message| message.is_content_lost()).collect()
@@ -341,8 +344,8 @@ fn sim_accepted_blob_loss_clears_alarm_but_recipient_sees_loss() {
             admin.read_blob_chunk(BlobChunkRef { group: group.0, blob, chunk }, deadline()).await;
         assert_eq!(backed_up, Err(AdminError::BlobLost(group.0)));
 
-        // The operator cannot declare the blob permanently lost while a node is down, because the
-        // blob's files may have been restored on that node.
+        // While a node is down, the command that declares missing message content permanently lost
+        // must fail. The missing files may have been restored on that node.
         cluster.crash(2);
         tokio::time::sleep(REPAIR_DELAY).await;
         assert!(admin.accept_blob_loss(deadline()).await.is_err());

@@ -87,8 +87,8 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             assert_eq!(register(node, RegistrationProof::Signature).await, Err(RelayError::Banned));
         }
         cluster.relay(0).set_banned(&mallory.id, false, deadline()).await.unwrap();
-        // After the ban is lifted, registering again requires a signature. The device's public key
-        // alone must not give access to its mailbox.
+        // After the device's ban is removed, the device must sign its new registration. Knowing the
+        // device's public key must not be enough to access its mailbox.
         assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
         register(1, RegistrationProof::Signature).await.unwrap();
     });

@@ -47,7 +47,8 @@ impl FakeDiskSpace {
         self.free_bytes.store(Self::MIN_FREE_BYTES - 1, Ordering::Relaxed);
     }
 
-    /// Leaves enough free space for messages but not for blobs.
+    /// Sets the free disk space so low that the node still accepts small messages, but rejects
+    /// files and large messages.
     fn set_low(&self) {
         self.free_bytes.store(2 * Self::MIN_FREE_BYTES, Ordering::Relaxed);
     }
@@ -172,8 +173,9 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
             space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
         }
         let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
-        // Store a file in the same steps as a frontend: check the quota, upload the content as a
-        // blob, and save a reference to the blob in a replicated row.
+        // This closure stores a file in the same way as the protocol servers do. It checks the
+        // sender's quota, uploads the content, and saves a reference to the content in a replicated
+        // row.
         let upload_file = async |sender_index: usize, is_new_device: bool| {
             let name = format!("stranger-{sender_index}");
             let album = EntityId::new(EntityKind(1), &name).unwrap();
@@ -198,7 +200,8 @@ fn sim_files_of_new_devices_are_limited_to_five_percent() {
                 .transact(&album, entities.new_idempotency_key(), deadline(), attach)
                 .await
                 .unwrap();
-            // Shard leaders exchange their quota usage once per second.
+            // Wait until all shard leaders know about the new file. They exchange their storage
+            // quota usage once per second.
             tokio::time::sleep(Duration::from_secs(3)).await;
             Ok::<_, RelayError>(album)
         };

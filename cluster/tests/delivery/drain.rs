@@ -1,5 +1,6 @@
-//! Tests for draining a node before it stops. Its leaderships move to other nodes, and its clients
-//! reconnect to other nodes with single-use tokens, called tickets.
+//! Tests for draining a node, which prepares the node to stop. Other nodes take over the Raft
+//! groups that it leads. Its clients reconnect to other nodes with single-use tokens, called
+//! tickets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ fn connect(cluster: &Cluster, node: usize, bob: &Principal, received: &[u64]) ->
     Connection { queue, session, received: Vec::new() }
 }
 
-/// Returns the index of the node that `hint` tells a client to reconnect to.
+/// Returns the index of the node whose URL is in `hint`. A node that is about to stop sends this
+/// hint to tell a client where to reconnect.
 fn target(hint: &ResumeHint) -> usize {
     (0..NODES)
         .find(|index| hint.url == Cluster::client_url(*index))
@@ -77,8 +79,8 @@ fn sim_leadership_transfer_is_not_reported_as_outage() {
 
 #[test]
 fn sim_draining_leader_does_not_stall_senders() {
-    // Four of these seeds reproduce past bugs in which a vote or a quorum was lost while a node was
-    // draining. `.ci/night` runs more seeds.
+    // Four of these random seeds reproduce past bugs, in which a Raft vote or the quorum was lost
+    // while a node was preparing to stop. The nightly CI job (`.ci/night`) runs more seeds.
     for seed in seeds_or([32, 62, 70, 87, 105]) {
         simulate(seed, run_rolling_drain);
     }
@@ -109,14 +111,15 @@ async fn run_rolling_drain(seed: u64) {
         cluster.start_node(stopped).await;
         cluster.wait_until_ready().await;
     }
-    // The limit can be strict, because machine load does not affect simulated time.
+    // The latency limit needs no safety margin. The test uses simulated time, which a busy machine
+    // does not affect.
     assert!(max_latency < Duration::from_secs(1), "seed {seed}: {max_latency:?}");
     let pending = bob.receive(&cluster, 0, Duration::ZERO).await;
     assert_eq!(pending.len(), 100, "the response should contain a full page of messages");
 }
 
-/// Registers a device and drains its node. Returns the device's authenticated identity, and the
-/// hint that tells the device which node to reconnect to.
+/// Registers a device on node 0, and then drains that node (prepares it to stop). Returns the
+/// device's authenticated identity, and the node's hint that tells the device where to reconnect.
 async fn drain_and_get_hint(cluster: &Cluster) -> (Principal, ResumeHint) {
     let bob = Device::register(cluster, 0, "bob").await;
     let principal = bob.authenticate(cluster, 0).await.unwrap();
@@ -149,7 +152,7 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
             rejected,
             "a ticket should be redeemable only once"
         );
-        // A node must reject a reconnection ticket after the ticket has expired.
+        // The new node must reject a ticket (a single-use reconnection token) that has expired.
         let hint = cluster.relay(0).resume_hint(&principal).unwrap();
         tokio::time::sleep(hint.expires_in + Duration::from_secs(1)).await;
         let target = self::target(&hint);
@@ -186,8 +189,8 @@ fn sim_messages_reported_on_resume_are_ackable_and_not_redelivered() {
             alice.send(&cluster, 0, &bob, &format!("m{number}")).await.unwrap();
         }
         let principal = bob.authenticate(&cluster, 1).await.unwrap();
-        // On connecting, the device reports that it already received messages 1 to 3 through
-        // another node, without acknowledging them. Only message 4 must be pushed.
+        // Bob connects and reports that he already received messages 1 to 3 through another node.
+        // He has not acknowledged them. The node must push only message 4.
         let mut connection = connect(&cluster, 1, &principal, &[1, 2, 3]);
         connection.wait_for_messages(1).await;
         assert_eq!(connection.ids(), ["m4"]);

@@ -1,4 +1,5 @@
-//! Tests for entity latency, concurrency, dead letters, watches and upgrades.
+//! Tests for entities, which are named sets of rows that change together in one transaction. The
+//! tests cover latency, concurrency, the dead-letter queue, change notifications and upgrades.
 //!
 //! The simulation tests cover entities under random faults.
 
@@ -36,7 +37,8 @@ const LIST: EntityKind = EntityKind(1);
 /// Message value that makes `ListHandler` panic.
 const PANIC_VALUE: i64 = 666;
 
-/// An entity handler that stores each number it receives and rejects negative numbers.
+/// A test handler for messages to an entity (a named set of rows). It stores each number that it
+/// receives in a row, and rejects negative numbers.
 struct ListHandler;
 
 impl EntityHandler for ListHandler {
@@ -130,8 +132,9 @@ fn sim_concurrent_writers_to_one_entity_are_serialized() {
         let mut counts = join_all(writers).await;
         counts.sort_unstable();
         assert_eq!(counts, (1..=WRITERS as i64).collect::<Vec<_>>());
-        // Each transaction function runs twice: once to find the rows that it reads, and once with
-        // those rows. Test builds repeat each run, which makes 4 runs per writer.
+        // Check that concurrent writers cause no extra retries. A transaction closure normally runs
+        // twice: once to find which rows it reads, and once with those rows loaded. Test builds
+        // repeat each run, so 4 runs per writer are expected.
         assert!(
             runs.get() <= WRITERS * 4,
             "the transactions ran {} times, more than expected",
@@ -232,8 +235,8 @@ fn sim_operator_lists_retries_and_drops_dead_letters() {
         assert_eq!((count, seen[0].kind, seen[0].attempts), (1, LIST.0, 6), "{seen:?}");
         assert_eq!(seen[0].reason, IssueKind::MessageRejected);
         assert!(!seen[0].error.is_empty());
-        // Retry the first dead letter. It is queued behind the second message, fails again, and
-        // returns to the dead-letter queue.
+        // Retry the first message in the dead-letter queue. It is processed after the second
+        // failing message, fails again, and returns to the dead-letter queue.
         assert_eq!(
             admin.resolve_dead_letters(Some(id), DeadLetterAction::Retry, deadline()).await,
             Ok(1)
@@ -282,8 +285,8 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
         let long = Duration::from_secs(20);
         let mut watch = entities.watch(&watched).unwrap();
         timeout(short, watch.changed()).await.expect("a new watch should fire once immediately");
-        // Without a change, the watch must not fire, even after the longest time that the leader
-        // keeps a watch request open.
+        // While the watched rows do not change, the watcher must get no notification. The test
+        // waits longer than the leader keeps one watch request open.
         timeout(long, watch.changed())
             .await
             .expect_err("the watch should not fire without a change");
@@ -298,7 +301,7 @@ fn sim_watch_fires_on_each_change_and_on_failover() {
         timeout(short, watch.changed()).await.expect("the first watch should fire");
         timeout(short, second.changed()).await.expect("the second watch should fire");
         drop(second);
-        // A change to a different entity (set of rows) must not fire this watch.
+        // The watcher must get no notification when a different entity (named set of rows) changes.
         timeout(short, watch.changed()).await.ok();
         entities
             .transact(&list("other"), entities.new_idempotency_key(), deadline(), increment)
@@ -373,8 +376,9 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         };
         upgrade(&mut cluster, 0).await;
         upgrade(&mut cluster, 1).await;
-        // Old and new nodes can both update the row. Writing the new `limit` field must fail while
-        // a node still runs the old release.
+        // Nodes 0 and 1 now run the new release, and node 2 runs the old release. Both releases
+        // must be able to update the test row. Writing the new `limit` field must fail until node 2
+        // is upgraded.
         assert_eq!(change(&cluster, 0, &use_new_card(None)).await, Ok(1));
         assert_eq!(change(&cluster, 2, &use_old_card).await, Ok(2));
         assert_eq!(
@@ -386,8 +390,9 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         let finish = || admin.execute(AdminCommand::FinishUpgrade, deadline());
         assert_eq!(finish().await, Err(AdminError::OlderRelease(3)));
         upgrade(&mut cluster, 2).await;
-        // All nodes now run the new release, but the new field is still rejected. A rollback must
-        // stay possible until the operator finishes the upgrade.
+        // All nodes now run the new release, but writing the new `limit` field must still fail. A
+        // downgrade must stay possible until the operator runs the command that finishes the
+        // upgrade.
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         assert_eq!(
             change(&cluster, 1, &use_new_card(Some(9))).await,
@@ -408,8 +413,8 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         .await;
         assert_eq!(change(&cluster, 1, &use_new_card(Some(9))).await, Ok(4));
         assert_eq!(admin.status(deadline()).await.unwrap().upgrade, None);
-        // When code of the old release reads a row with the new field, it must report `TooNew`
-        // instead of corruption.
+        // Read a row that has the new `limit` field, using the old release's row type. The error
+        // must be `TooNew`, and not a report of corrupt data.
         assert_eq!(change(&cluster, 2, &use_old_card).await, Err(TxnError::TooNew));
     });
 }
@@ -432,11 +437,12 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
     }
 }
 
-/// Checks that messages between two shards still arrive when the shards disagree about their
-/// progress, as can happen after a restore or recovery.
+/// Checks that messages from one shard to another still arrive when the two shards disagree about
+/// which messages were sent. This can happen after a restore from backup or a recovery.
 ///
-/// The receiving shard may know a later epoch (generation number) of the sender's outbox than the
-/// sender does. It may also lack messages that the sender has already deleted.
+/// The test covers two cases. In the first, the receiving shard has a higher generation number
+/// (epoch) for the sender's outgoing queue than the sender has. In the second, the receiving shard
+/// lacks messages that the sender has already deleted.
 #[test]
 fn sim_out_of_sync_shards_start_new_outbox_epoch() {
     simulate(1, |seed| async move {
@@ -475,8 +481,9 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             blobs: Vec::new(),
             index: None,
         });
-        // Put the commands that queue and delete the message into one log entry. The message is
-        // then deleted before it can be sent to the other shard.
+        // Simulate a lost message between two shards. One command queues the message, and another
+        // command deletes it. Both go into the same Raft log entry, so the message is deleted
+        // before it can be sent.
         let mark_sent = EntityCommand::TruncateOutbox { to: shard(&to), last_seq: u64::MAX - 1 };
         let source = handle(from).await;
         let both = [post, mark_sent]

@@ -109,12 +109,13 @@ fn sim_traffic_resumes_within_two_seconds_of_leader_partition() {
             send_with_retry(&cluster, sender_node, &alice, &bob, "before").await;
             cluster.fabric.isolate(NodeId(leader as u16 + 1));
             let started = Instant::now();
-            // The send must succeed without a retry, because the node holds the request until a new
-            // leader is elected.
+            // The leader is now unreachable, but sending must succeed on the first attempt. The
+            // sender's node keeps the request waiting until a new leader is elected.
             let message = alice.message(&bob, "after", Priority::Normal);
             cluster.relay(sender_node).send(message, deadline()).await.unwrap();
-            // Check authentication too. The isolated node may also be the leader that allowed this
-            // node to cache the sender's API key.
+            // Authentication must also keep working. The sender's node caches the API key with the
+            // permission of a shard leader, and that leader may be the node that is now
+            // unreachable.
             alice.authenticate(&cluster, sender_node).await.unwrap();
             let gap = started.elapsed();
             assert!(gap < Duration::from_secs(2), "seed {seed}: {gap:?}");
@@ -207,8 +208,8 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             let leader = cluster.wait_for_leader(&bob.id).await;
             let isolated = (leader + 1) % NODES;
             let mut connection = bob.connect(&cluster, isolated, WINDOW).await;
-            // Wait until the node has cached Bob's API key under a lease, and Bob's connection is
-            // subscribed to his mailbox.
+            // Wait until Bob's node has cached his API key, which the leader permits for a limited
+            // time. By then, Bob's connection is also subscribed to his mailbox.
             tokio::time::sleep(Duration::from_secs(5)).await;
             let principal = bob.authenticate(&cluster, isolated).await.unwrap();
             cluster.fabric.isolate(NodeId(u16::try_from(isolated + 1).unwrap()));

@@ -13,7 +13,8 @@ use crate::{
     },
 };
 
-/// Number of long polls, which exceeds a node's limit.
+/// Number of concurrent long-poll requests that the test sends to one node. It is more than a node
+/// allows.
 const LONG_POLLS: usize = 17_000;
 
 #[test]

@@ -33,7 +33,8 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
                 }
                 assert_eq!(bob.acknowledge(&cluster, node, &["waits"]).await, 1);
                 assert!(bob.receive(&cluster, recipient_node, Duration::ZERO).await.is_empty());
-                // A message that arrives while the device is connected is pushed.
+                // While Bob is connected, the node must push a new message to him without a
+                // request.
                 let mut connection = bob.connect(&cluster, recipient_node, WINDOW).await;
                 alice.send(&cluster, node, &bob, "comes").await.unwrap();
                 connection.wait_for_messages(1).await;
@@ -47,8 +48,9 @@ fn sim_pull_and_push_work_between_all_node_pairs() {
     });
 }
 
-/// Checks that an acknowledgment waits briefly so that it can share a Raft log entry with the next
-/// message. This saves work, because an entry costs about the same regardless of its content.
+/// Checks that the leader delays an acknowledgment briefly, to write it in the same Raft log entry
+/// as the next message. This saves work, because an entry with several commands costs about the
+/// same as an entry with one.
 #[test]
 fn sim_acks_share_log_entries_with_following_messages() {
     const MESSAGES: u64 = 50;
@@ -62,8 +64,9 @@ fn sim_acks_share_log_entries_with_following_messages() {
         let mut next = Instant::now();
         for number in 1..=MESSAGES {
             tokio::time::sleep_until(next).await;
-            // Send every 14 ms. An acknowledgment reaches the leader within that time, and the next
-            // message arrives before the leader stops waiting to batch the acknowledgment.
+            // Send a message every 14 ms. This is long enough for the previous acknowledgment to
+            // reach the leader. It is also short enough that the leader is still waiting for a
+            // message to put into the same log entry.
             next += Duration::from_millis(14);
             let id = number.to_string();
             alice.send(&cluster, leader, &bob, &id).await.unwrap();
@@ -72,8 +75,9 @@ fn sim_acks_share_log_entries_with_following_messages() {
         }
         wait_until_empty(&cluster, leader, &bob).await;
         let entries = cluster.applied_index(leader, &bob.id) - before;
-        // Expect about one log entry per message. The last acknowledgment needs its own entry,
-        // because no message follows it.
+        // Each message should share a Raft log entry with the previous acknowledgment, so expect
+        // about one entry per message. The last acknowledgment needs its own entry, because no
+        // message follows it.
         assert!(entries <= MESSAGES + 5, "too many log entries: {entries} for {MESSAGES} messages");
     });
 }
@@ -154,8 +158,9 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
         let pushed: usize = queue.take().iter().map(message_count).sum();
         assert_eq!(pushed, 2, "each delivered message should free one window slot");
         drop(session);
-        // If a connection's push queue is full, the relay closes the connection as soon as the
-        // queue has space again. No message may be lost.
+        // Connect with an outgoing queue that is already full. As soon as the queue has space
+        // again, the relay must close the connection because the client is too slow. All messages
+        // must stay in the mailbox.
         let queue = Arc::new(PushQueue::new(1));
         queue.push(Push::Ephemeral(bytes::Bytes::new())).unwrap();
         let sink: Arc<dyn PushSink> = queue.clone();
@@ -202,8 +207,8 @@ fn sim_only_offered_messages_can_be_acked() {
         assert_eq!(ids(&fetched), ["first", "second"]);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 1);
         assert_eq!(bob.acknowledge(&cluster, 1, &["second"]).await, 0);
-        // Wait until the leader has forgotten which messages it sent to Bob. Bob must still be able
-        // to acknowledge the old message.
+        // The leader remembers only for a limited time which messages it sent to Bob. Wait until
+        // that time has passed. Bob must still be able to acknowledge the message `first`.
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(bob.acknowledge(&cluster, 1, &["first"]).await, 1);
     });
@@ -289,8 +294,8 @@ fn sim_key_is_valid_on_all_nodes_until_revoked() {
         let principal = bob.authenticate(&cluster, 0).await.unwrap();
         cluster.relay(1).revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
         for (node, connection) in connections.iter_mut().enumerate() {
-            // Every node must reject the revoked API key immediately and still accept the other
-            // key.
+            // Bob has two API keys, and one was just revoked. Every node must reject the revoked
+            // key immediately and still accept the other key.
             assert_eq!(bob.authenticate(&cluster, node).await, Err(RelayError::Unauthenticated));
             assert!(second.authenticate(&cluster, node).await.is_ok());
             assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
@@ -382,8 +387,8 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
         }
         for recipient_node in 0..NODES {
             let connection = bob.connect(&cluster, recipient_node, WINDOW).await;
-            // Nodes cache which node a device is connected to. Wait until that cache entry has
-            // expired.
+            // Each node caches where Bob is connected. Wait until the cached value has expired, so
+            // that all nodes find his new connection.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             for node in 0..NODES {
                 for number in 1..=3 {

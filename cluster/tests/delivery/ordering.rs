@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// Number of messages that the client sends without waiting for responses.
+/// Total number of messages that the test client sends. The client does not wait for one response
+/// before it sends the next message.
 const MESSAGES: usize = 300;
 /// Maximum number of sends in flight, the same as a frontend allows per connection.
 const IN_FLIGHT: usize = 256;
@@ -76,7 +77,9 @@ enum LeaderFault {
     Partition,
 }
 
-/// Pipelines messages while `fault` hits the recipient's leader, and checks their order.
+/// Sends many messages without waiting for each response, and injects `fault` into the leader of
+/// the recipient's shard meanwhile. Checks that the messages are stored in the order in which they
+/// were sent.
 async fn send_during_fault(seed: u64, fault: LeaderFault) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(seed).await;

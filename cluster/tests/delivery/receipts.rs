@@ -52,7 +52,8 @@ fn sim_sender_gets_receipts_for_ack_and_expiry() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start_with_all_features(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
-        // The recipients are spread over the shards, and at least one shares a shard with alice.
+        // Use 12 recipients, so that their mailboxes are on different shards. At least one is on
+        // the same shard as Alice's mailbox.
         for number in 0..12 {
             let name = format!("friend-{number}");
             let friend = Device::register(&cluster, 0, &name).await;
@@ -96,8 +97,8 @@ fn sim_receipt_arrives_once_despite_leader_crash() {
         cluster.start_node(leader).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(alice.receive(&cluster, leader, Duration::ZERO).await, []);
-        // Alice must get a receipt that she requested, even if she accepts messages only from
-        // listed contacts.
+        // Make Alice accept messages only from her listed contacts. She must still get a delivery
+        // receipt that she requested from Bob, who is not listed.
         let listed_only = heliograph_cluster_api::ContactChange::SetPolicy(
             heliograph_cluster_api::AcceptPolicy::Listed,
         );

@@ -1,5 +1,5 @@
-//! Tests for redelivery to connections with full queues, and for push notifications to offline
-//! devices.
+//! Tests that the relay sends messages again after a connection's outgoing queue was full. Also
+//! tests push notifications to offline devices.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,12 +30,13 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
         for (number, id) in ids.iter().enumerate() {
             let mut message = alice.message(&bob, id, Priority::Normal);
             if number % 7 == 3 {
-                // This message is large enough to be stored as a blob.
+                // Make some messages so large that their content is stored outside the Raft log, as
+                // a blob.
                 message.content = vec![7; 100_000].into();
             }
             if number % 7 == 5 {
-                // This message expires before delivery. The notice that it was skipped must take
-                // the message's place in the delivery order.
+                // Make some messages expire before delivery. The recipient must get a "skipped"
+                // notice for each, at the position where the message would have been.
                 message.ttl = Some(Duration::from_millis(1));
             }
             cluster.relay(0).send(message, deadline()).await.unwrap();
@@ -49,8 +50,8 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
         eventually("all unexpired messages arrive", || {
             let before = connection.received.len();
             connection.read();
-            // The push queue has space again, so tell the session to resume delivery. Extra calls
-            // to `resume_after` must be harmless.
+            // Reading has made space in the connection's outgoing queue, so tell the session to
+            // continue sending messages. Unnecessary calls to `resume_after` must be harmless.
             connection.session.resume_after(Duration::from_millis(before as u64 % 3));
             if let Some(message) = connection.received.get(before) {
                 connection.session.acknowledge(&[by_id(message.message_id.as_str())]);
@@ -70,7 +71,8 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         let bob = Device::register(&cluster, 0, "bob").await;
         let enable_push = ContactChange::SetPushEnabled(true);
         cluster.relay(0).update_contacts(&bob.id, enable_push, None, deadline()).await.unwrap();
-        // Returns the next device that needs a push notification within `seconds`, if any.
+        // This closure waits up to `seconds` for any node to report a device that needs a push
+        // notification. It returns the device's id, or `None` on timeout.
         let next_to_wake = async |relays: Vec<Arc<dyn heliograph_cluster_api::Relay>>, seconds| {
             let next = relays.iter().map(|relay| relay.next_device_to_wake());
             let next = tokio::time::timeout(Duration::from_secs(seconds), select_all(next)).await;
@@ -105,8 +107,8 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         alice.send(&cluster, 0, &bob, "m4").await.unwrap();
         assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
 
-        // If the leader crashes before it sends the push notification, another node must send the
-        // notification.
+        // Crash the leader of Bob's shard, which may not have sent Bob's push notification yet.
+        // Another node must then send the notification.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         let others =

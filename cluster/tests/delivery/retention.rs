@@ -1,5 +1,6 @@
-//! Tests for retained messages, which a client confirmed only with an early WebSocket Pong. They
-//! are not pushed again, but the REST API still returns them.
+//! Tests for retained messages. A message is retained when the client has confirmed it only with an
+//! early WebSocket Pong, and not with an acknowledgment. The relay does not push such a message
+//! again, but the REST API still returns it.
 
 use std::time::Duration;
 
@@ -20,10 +21,12 @@ use crate::{
     },
 };
 
-/// Simulated time that is enough for an election to finish and all updates to commit.
+/// Simulated time that the tests wait so that a Raft election can finish and all pending writes can
+/// commit.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-/// Registers Alice and Bob, and connects Bob to `node` with a backlog of `m1` and `m2`.
+/// Registers Alice and Bob, and sends Bob the messages `m1` and `m2`. Then connects Bob to `node`
+/// and waits until he has received both.
 async fn connect_with_backlog(cluster: &Cluster, node: usize) -> (Device, Device, Connection) {
     let alice = Device::register(cluster, 0, "alice").await;
     let bob = Device::register(cluster, 0, "bob").await;
@@ -35,8 +38,8 @@ async fn connect_with_backlog(cluster: &Cluster, node: usize) -> (Device, Device
     (alice, bob, connection)
 }
 
-/// Simulates an early WebSocket Pong, which confirms all messages that the connection has read but
-/// does not delete them.
+/// Simulates a client that sends a WebSocket Pong early, without an acknowledgment. The relay then
+/// stops pushing the messages that this connection has received, but keeps them in the mailbox.
 fn send_pong(connection: &Connection) {
     let positions: Vec<_> = connection.received.iter().map(|message| message.position()).collect();
     connection.session.retain(&positions);
@@ -61,8 +64,8 @@ fn set_retention(seconds: u64) -> AdminCommand {
 
 #[test]
 fn sim_retained_messages_survive_leader_crash_and_full_restart() {
-    // Repeat the test with Bob connected to each node, so that it covers both the shard's leader
-    // and its followers.
+    // Run the test once for each node that Bob can connect to. This covers a connection to the
+    // leader of his shard, and connections to the followers.
     for node in 0..NODES {
         simulate(1, async |seed| {
             let mut cluster = Cluster::start_with_all_features(seed).await;
@@ -164,8 +167,9 @@ fn sim_early_pong_loses_nothing_before_upgrade_finishes() {
             "the messages should still be pending"
         );
 
-        // Bob's Pong from before the upgrade must take effect once the upgrade is finished. Bob
-        // does not send the Pong again.
+        // Bob confirmed his messages with a WebSocket Pong before the cluster upgrade was finished.
+        // After the upgrade, the relay must stop pushing those messages, although Bob sends no
+        // further Pong.
         admin.execute(AdminCommand::FinishUpgrade, deadline()).await.unwrap();
         sleep(SETTLE_TIME).await;
         assert_eq!(count_pushed(&cluster, 0, &bob).await, 0);

@@ -19,8 +19,8 @@ use crate::{
 
 /// Guaranteed upper bound on request latency during a rolling restart.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
-/// Number of sender and recipient pairs. Their mailboxes cover all 4 shards, and each node serves a
-/// third of them.
+/// Number of client pairs, each with one sender and one recipient. With 12 pairs, all 4 shards hold
+/// mailboxes, and each node serves 4 pairs.
 const PAIRS: usize = 12;
 /// Minimum time between two restarts, during which leaderships are rebalanced.
 const RESTART_INTERVAL: Duration = Duration::from_secs(12);
@@ -33,7 +33,8 @@ type Endpoint = Arc<Arc<dyn Relay>>;
 /// clients until the node is ready again.
 type Endpoints = Arc<Mutex<Vec<Option<Endpoint>>>>;
 
-/// Highest latency of each kind of request, and the number of messages delivered.
+/// The highest latencies that one sender and its recipient measured for sending, receiving and
+/// acknowledging. Also counts the delivered messages.
 #[derive(Debug, Default)]
 struct MaxLatencies {
     send: Duration,
@@ -103,11 +104,12 @@ async fn run_traffic(
 async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
     for node in 0..NODES {
         tokio::time::sleep(RESTART_INTERVAL).await;
-        // The node serves its clients while it transfers its leaderships. Then the clients leave
-        // and the node stops.
+        // First move the leadership of all Raft groups to other nodes, while this node still serves
+        // its clients. Then disconnect the clients and stop the node.
         cluster.node(node).drain(Duration::from_secs(5)).await;
         let endpoint = endpoints.lock()[node].take().expect("the node's endpoint should be open");
-        // A real node completes requests in flight before it closes its client port.
+        // Wait until the node has completed its requests in flight, as a production node does
+        // before it closes its client port.
         eventually("the requests in flight complete", || Arc::strong_count(&endpoint) == 1).await;
         drop(endpoint);
         cluster.stop(node).await;
@@ -138,7 +140,8 @@ fn sim_rolling_restart_keeps_latency_below_one_second() {
         };
         let (all, ()) = tokio::join!(join_all(pairs), rolling);
         for latencies in all {
-            // The limit can be strict, because machine load does not affect simulated time.
+            // The latency limit needs no safety margin. The test uses simulated time, which a busy
+            // machine does not affect.
             let max_latency = latencies.send.max(latencies.receive).max(latencies.acknowledge);
             assert!(max_latency < MAX_LATENCY, "{latencies:?}");
             assert!(latencies.messages > 300, "{latencies:?}");

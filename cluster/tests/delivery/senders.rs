@@ -93,8 +93,8 @@ fn sim_recipients_become_known_contacts_and_can_reply() {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         alice.change_contacts(&cluster, 2, ContactChange::SetPolicy(AcceptPolicy::Contacted)).await;
-        // Wait until Alice's open connection has subscribed to her mailbox again, which gives it
-        // the new contact policy.
+        // Wait until Alice's open connection knows her new contact policy. The connection learns
+        // the policy when it renews its subscription to her mailbox.
         tokio::time::sleep(Duration::from_millis(500)).await;
         for (number, other) in others.iter().enumerate() {
             let (node, rejected) = (number / 2, Err(RelayError::NotAccepted));
@@ -144,8 +144,8 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
         let call = async |node: usize| {
             let (sender, recipient) = (alice.id.clone(), bob.id.clone());
             let frame = EphemeralFrame { sender, recipient, payload: vec![7].into() };
-            // Nodes cache for at most 1 s whether a device is online. Wait until that cache entry
-            // has expired.
+            // Each node caches for at most 1 s whether Bob is online. Wait until the cached value
+            // has expired, so that the node uses his current state.
             tokio::time::sleep(Duration::from_millis(1500)).await;
             cluster.relay(node).send_ephemeral(frame, deadline()).await.unwrap()
         };
@@ -204,8 +204,9 @@ fn sim_sender_can_query_status_and_cancel_messages() {
             let mut skipped = Vec::new();
             eventually("the message and the cancellation notice arrive", || {
                 skipped.extend(connection.read());
-                // After the first round, two notices of skipped messages arrive. The previous
-                // round's notice is sent again, because Bob has acknowledged no later message.
+                // Expect one "skipped" notice for this iteration's canceled message. From the
+                // second iteration on, the previous iteration's notice arrives again too, because
+                // Bob has acknowledged no later message.
                 connection.received.len() == 1 && skipped.len() == 1 + node.min(1)
             })
             .await;
@@ -270,8 +271,8 @@ fn sim_sender_shares_leave_mailbox_quota_for_others() {
             "new devices should fill half of the 64 MiB quota, but stored {accepted} messages \
              of 700 kB"
         );
-        // Newly registered devices have used up their share of the mailbox, but an established
-        // device must still be able to send to it.
+        // Newly registered devices have filled the part of Bob's mailbox that they may use. Alice
+        // does not count as a new device, so she must still be able to send to Bob.
         let alice = Device::register(&cluster, 0, "alice").await;
         alice.send(&cluster, 1, &bob, "hello").await.unwrap();
     });
@@ -294,9 +295,9 @@ fn sim_id_collision_with_other_senders_does_not_suppress_message() {
         assert_eq!(connection.ids().last(), Some(&marked_id.as_str()));
         assert_eq!(connection.ids().iter().collect::<BTreeSet<_>>().len(), 13);
 
-        // Bob received the message with a sender suffix added to its id. After a leader change, Bob
-        // must still be able to acknowledge that id, and Alice must be able to query the original
-        // id.
+        // Other senders had already used Alice's message id, so the relay added a suffix to the id
+        // that Bob sees. After a leader change, Bob must still be able to acknowledge the id with
+        // the suffix. Alice must still be able to query the status with her original id.
         let leader = cluster.wait_for_leader(&bob.id).await;
         cluster.crash(leader);
         cluster.start_node(leader).await;

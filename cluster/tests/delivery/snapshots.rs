@@ -1,5 +1,5 @@
-//! Tests that snapshot transfers resume after interruptions, do not stall writes, and keep the log
-//! short.
+//! Tests for Raft snapshots. An interrupted snapshot transfer must resume, a slow transfer must not
+//! block writes, and snapshots must keep the Raft log short.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ const ENTRIES: usize = 1_600;
 /// Content size per message. 1,600 messages make 6 MiB, or 12 snapshot chunks of 512 KiB.
 const CONTENT_BYTES: usize = 4 * 1024;
 
-/// Returns a configuration that takes a snapshot every 200 entries, to keep tests short.
+/// Returns a configuration in which a replica takes a Raft snapshot after every 200 log entries.
+/// Tests then need fewer writes to cause a snapshot.
 fn frequent_snapshots() -> CheckpointConfig {
     CheckpointConfig { snapshot_entries: 200, ..CheckpointConfig::default() }
 }
@@ -118,8 +119,8 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
 fn sim_slow_snapshot_transfer_does_not_stall_writes() {
     simulate(43, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
-        // Delay each snapshot chunk by 15 s, so that transferring a snapshot of 10 or more chunks
-        // takes minutes.
+        // Delay each chunk of a snapshot transfer by 15 s. The snapshot has at least 10 chunks, so
+        // the transfer takes minutes.
         fixture.bulk_faults.set_delay(Duration::from_secs(15));
         let term = fixture.cluster.term(fixture.leader, &fixture.bob.id);
         fixture.cluster.start_node(fixture.lagging).await;
@@ -175,8 +176,9 @@ fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
             let (first, last) = cluster.log_range(leader, &bob.id);
             max_log_length = max_log_length.max(last - first);
         }
-        // The leader keeps about 50 KiB of this shard's log (12 messages) for lagging followers.
-        // The log also holds the entries that are written while a snapshot is pending.
+        // The Raft log must stay short, but it is never empty. The leader keeps about 50 KiB of
+        // this shard's log (12 messages) for slow followers. The log also grows while the next
+        // snapshot is being made.
         assert!(
             max_log_length < 500,
             "the log grew to {max_log_length} of {} entries",
@@ -188,7 +190,8 @@ fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
 
 #[test]
 fn sim_log_stays_short_across_restarts() {
-    /// Messages sent between restarts: 160 KiB, too little to trigger a snapshot.
+    /// Number of messages sent between two restarts. Together they have 160 KiB, which is too
+    /// little to trigger a Raft snapshot.
     const MESSAGES_PER_RESTART: usize = 40;
     const RESTARTS: usize = 12;
     simulate(46, |seed| async move {

@@ -74,8 +74,8 @@ fn sim_message_has_one_trace_across_all_nodes() {
         let leader = cluster.wait_for_leader(&bob.id).await;
         let mut expected =
             vec![(TraceStage::Accept, 0), (TraceStage::Duplicate, 1), (TraceStage::Store, leader)];
-        // The repeated send of the message also reached the leader, so the trace contains the
-        // `Store` stage twice.
+        // Alice sent the same message twice, and both requests reached the leader. The trace
+        // therefore contains the `Store` stage twice.
         expected.push((TraceStage::Store, leader));
         expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
         expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);

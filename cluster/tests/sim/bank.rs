@@ -1,8 +1,10 @@
-//! A bank workload that checks that transfers between entities on different shards conserve money.
+//! A simulated bank, which checks that no money is lost or created in transfers between accounts on
+//! different shards.
 //!
-//! A transfer debits one account and sends a message that credits another. The sender keeps a
-//! record of the transfer until a timer deletes it. Each credit also sends a notification to an
-//! auditor's mailbox.
+//! A transfer subtracts money from one account and sends a message that adds the money to another
+//! account. The sending account keeps a record of the transfer until a timer deletes the record.
+//! The receiving account also sends a notification to the mailbox of an auditor, which counts the
+//! transfers.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,15 +29,17 @@ const ACCOUNT: EntityKind = EntityKind(1);
 pub(crate) const ACCOUNTS: usize = 6;
 /// The initial balance of each account.
 const OPENING_BALANCE: u64 = 100;
-/// Timeout for one attempt of a request.
+/// Maximum time that a simulated client waits for the response to a single request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which the sending account keeps its record of a money transfer. A timer then deletes
 /// the record.
 const RECORD_TTL: Duration = Duration::from_millis(700);
 
-/// The boot id and entity client of each node, or `None` if the node is down.
+/// For each node, a number that identifies its current start, and the client for running
+/// transactions on it. The entry is `None` while the node is down.
 pub(crate) type EntityClients = Rc<RefCell<Vec<Option<(u64, Entities)>>>>;
-/// The last balance that each account's watcher observed.
+/// For each bank account, the last balance that was read by the task that watches the account for
+/// changes.
 pub(crate) type ObservedBalances = Rc<RefCell<BTreeMap<usize, Balance>>>;
 
 /// The outcomes of the simulated money transfers, as reported to clients.
@@ -74,7 +78,8 @@ impl Row for Balance {}
 
 const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, received: 0 };
 
-/// A message to an account entity.
+/// A message that tells a simulated bank account to add money or to delete its record of a
+/// transfer.
 #[derive(Debug, Serialize, Deserialize)]
 enum AccountMessage {
     #[serde(rename = "Gift")]
@@ -196,8 +201,8 @@ pub(crate) async fn run_transfers(
     }
 }
 
-/// Watches an account and reads it after every change notification. Stays on one node until that
-/// node stops.
+/// Watches a bank account for changes, and stores its balance in `observed` after every change
+/// notification. Uses the same node until that node stops, and then picks another.
 pub(crate) async fn run_watcher(
     clients: EntityClients,
     observed: ObservedBalances,
@@ -211,7 +216,8 @@ pub(crate) async fn run_watcher(
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..300))).await;
         let Some((boot_id, entities)) = random_client(&clients, &mut rng) else { continue };
-        // The watch fails if the node has not joined the cluster yet.
+        // Watching the account fails if the node has not joined the cluster yet. In that case, try
+        // again with a random node.
         let Ok(mut watch) = entities.watch(&account(index)) else { continue };
         let mut is_changed = false;
         while is_running(boot_id) {
@@ -231,7 +237,7 @@ pub(crate) async fn run_watcher(
     }
 }
 
-/// Waits until every watcher has observed its account's final balance.
+/// Waits until the tasks that watch the bank accounts have seen the final balance of every account.
 pub(crate) async fn wait_for_watchers(
     clients: &EntityClients,
     observed: &ObservedBalances,
@@ -279,7 +285,8 @@ async fn read_accounts(entities: &Entities) -> Vec<(Balance, usize)> {
     accounts
 }
 
-/// Waits until all transfers are credited, and checks that the total balance is unchanged.
+/// Waits until every money transfer has reached its destination account. Then checks that the sum
+/// of all account balances is unchanged.
 pub(crate) async fn check_balances(entities: &Entities, max_wait: Duration) {
     let deadline = Instant::now() + max_wait;
     loop {
@@ -310,8 +317,9 @@ pub(crate) async fn check_balances(entities: &Entities, max_wait: Duration) {
     }
 }
 
-/// Waits until all transfers are credited. Checks that none was lost or duplicated, and that
-/// clients got the correct outcomes.
+/// Waits until every money transfer has reached its destination account. Checks that no transfer
+/// was lost or duplicated, and that clients were told correctly whether each transfer was
+/// committed.
 pub(crate) async fn check(
     entities: &Entities,
     relay: &dyn Relay,
@@ -323,8 +331,8 @@ pub(crate) async fn check(
     assert!(sent > 0, "at least one transfer should have been committed");
     let deadline = Instant::now() + max_wait;
     loop {
-        // Read the auditor's notifications before the accounts. The balances then include every
-        // transfer for which a notification was read.
+        // Count the auditor's transfer notifications first, and read the account balances
+        // afterward. In this order, the balances include every transfer that was counted.
         let fetch = FetchOptions { limit: 1000, wait: Duration::ZERO, after: None };
         let notifications =
             relay.receive(&auditor(), fetch, Instant::now() + max_wait).await.unwrap().len();

@@ -1,32 +1,35 @@
-//! Checks the delivery guarantees against the history that clients observed.
+//! Records which messages the simulated clients sent, received and acknowledged, and checks these
+//! records against the relay's delivery guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::model::Priority;
 
-/// A message's priority and sequence number in its mailbox.
+/// The position of a message in its mailbox: its priority and its sequence number.
 pub(crate) type QueuePosition = (Priority, u64);
 
-/// The observed history of one mailbox.
+/// The sends, deliveries and acknowledgments that the simulated clients observed for one mailbox.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct MailboxHistory {
     /// The priority and sequence number of each accepted message, by message id.
     accepted: BTreeMap<String, QueuePosition>,
     /// The ids of all messages that a sender tried to send.
     attempted: BTreeSet<String>,
-    /// The first delivery of each message, in order.
+    /// The id and mailbox position of each delivered message, in order of delivery. Repeated
+    /// deliveries of a message are not listed.
     delivered: Vec<(String, QueuePosition)>,
     seen: BTreeSet<String>,
     /// The ids of messages whose acknowledgement the relay confirmed.
     acknowledged: BTreeSet<String>,
 }
 
-/// Records the history of all mailboxes and checks the delivery guarantees.
+/// Records the sends, deliveries and acknowledgments of all mailboxes, and checks them against the
+/// relay's delivery guarantees.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct DeliveryChecker {
     mailboxes: BTreeMap<usize, MailboxHistory>,
-    /// Whether messages that need a blob may be rejected permanently, as they are while some nodes
-    /// run the older release.
+    /// Whether the relay may reject large messages with `TooLarge`. This is expected while some
+    /// nodes run the older release, which cannot store content outside the Raft log.
     pub(crate) may_reject_large: bool,
 }
 
@@ -64,7 +67,8 @@ impl DeliveryChecker {
         self.mailboxes.entry(mailbox).or_default().acknowledged.insert(id.to_owned());
     }
 
-    /// Returns the number of accepted messages that have not been delivered yet.
+    /// Returns the number of messages that the relay has accepted but has not yet delivered to
+    /// their recipients.
     pub(crate) fn outstanding(&self) -> usize {
         let missing = |mailbox: &MailboxHistory| {
             mailbox.accepted.keys().filter(|id| !mailbox.seen.contains(*id)).count()

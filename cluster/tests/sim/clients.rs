@@ -1,5 +1,5 @@
-//! Simulated senders and recipients that switch nodes, retry, and record their history in the
-//! checker.
+//! Simulated clients that send and receive messages. They switch between nodes, retry failed
+//! requests, and report each result to the `DeliveryChecker`.
 
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::checker::DeliveryChecker;
 pub(crate) type Relays = Rc<RefCell<Vec<Option<Arc<dyn Relay>>>>>;
 pub(crate) type SharedChecker = Rc<RefCell<DeliveryChecker>>;
 
-/// Timeout for one attempt of a request.
+/// Maximum time that a simulated client waits for the response to a single request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the id of the device that owns a mailbox.
@@ -93,7 +93,8 @@ pub(crate) async fn run_sender(
     }
 }
 
-/// Every sixth message of a sender, starting with the first, is large enough to need a blob.
+/// Each sender makes one in this many messages large, starting with its first message. The content
+/// of a large message is stored outside the Raft log.
 const LARGE_MESSAGE_PERIOD: usize = 6;
 /// The approximate size of a large message, in bytes.
 const LARGE_BYTES: usize = 70_000;
@@ -111,7 +112,8 @@ pub(crate) fn content(id: &str) -> Bytes {
     id.repeat(repeats).into()
 }
 
-/// Checks that a delivered message has the content that was sent, and records the delivery.
+/// Checks that a received message has the content that was sent, and reports the delivery to
+/// `checker`.
 fn record_delivery(checker: &SharedChecker, mailbox: usize, message: &Message) {
     let id = message.message_id.as_str();
     assert!(

@@ -37,8 +37,8 @@ async fn wait_for_first_entries(world: World) -> World {
     world
 }
 
-/// Sends a message and checks that its timestamp matches the wall clock. If blobs are enabled, the
-/// message is large enough to be stored as a blob.
+/// Sends a message, checks that its timestamp matches the wall clock, and returns the timestamp. If
+/// the cluster supports large messages, sends one whose content is stored outside the Raft log.
 async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
     let message = NewMessage {
         sender: device(1),

@@ -18,8 +18,8 @@ use crate::{
 /// Maximum time until the status must show a stalled disk or a partition. A crash must show
 /// immediately.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum time for a stalled leader to step down: the disk watchdog's probe interval and timeout,
-/// plus the elections.
+/// Maximum time until a leader with a blocked disk is replaced. It covers the interval and the
+/// timeout of the node's periodic disk check, and the Raft elections that follow.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An injected fault, and the period in which the fault was certainly active.
@@ -62,8 +62,8 @@ impl Observation {
     }
 }
 
-/// Returns `true` if, despite `faults`, one of the `voters` could still replicate to a majority
-/// after the node `lost` fails.
+/// Returns `true` if a Raft group would still have a quorum if the node `lost` failed in addition
+/// to the active `faults`. This requires one of the `voters` to be able to replicate to a majority.
 fn has_quorum(voters: &[usize], lost: usize, faults: &[Fault]) -> bool {
     let can_replicate = |leader: usize, follower: usize| {
         let pair = [leader, follower];
@@ -248,11 +248,11 @@ fn sim_impaired_replicas_fail_readiness_and_postpone_removal() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
         world.add_node().await;
-        // Raise the disk alarm directly on two nodes. Unlike a real disk stall, this leaves Raft
-        // running on those nodes.
+        // Make two nodes report a disk problem by raising their alarms directly. A real disk
+        // problem would also stop Raft on those nodes, which this test must avoid.
         let alarms = [1, 2].map(|index| world.node(index).alarms());
-        // Raise the alarm for each Raft group separately. A node would clear an alarm that was
-        // raised for the whole node.
+        // Raise one disk alarm per Raft group. An alarm that names no group would not work here,
+        // because the node would clear it automatically.
         let groups = world.status(0).await.groups;
         let impaired =
             || alarms.iter().flat_map(|node| groups.iter().map(move |group| (node, group.id)));

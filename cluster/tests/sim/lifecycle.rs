@@ -1,4 +1,5 @@
-//! Tests for adding and removing nodes, lost nodes and disks, corruption and backups.
+//! Tests for adding and removing nodes, for the permanent loss of a node or a disk, for corrupt
+//! data, and for backups.
 
 use std::time::Duration;
 
@@ -35,8 +36,9 @@ fn sim_new_node_joins_and_replaces_leaving_node() {
     });
 }
 
-/// Replica moves must not wait for a periodic check. A node receives two replicas at a time, so
-/// with 256 shards each second of delay per move adds two minutes.
+/// Checks that each move of a replica to another node starts immediately, without waiting for a
+/// timer. A node receives only two replicas at a time. With 256 shards, a delay of 1 s per move
+/// would therefore add 2 minutes in total.
 #[test]
 fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -138,7 +140,8 @@ fn sim_corrupt_replica_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            // Run traffic long enough for the nodes to write checkpoints of their state to disk.
+            // Send messages for 6 s, so that every node has saved its applied state to disk before
+            // the test deletes a Raft log.
             world.run_with_faults(Duration::from_secs(6)).await;
             world.heal_and_settle().await;
             restart_without_log(&mut world).await;
@@ -169,8 +172,9 @@ fn sim_repeated_corruption_on_running_node_is_repaired() {
     });
 }
 
-/// Checks that a node is not ready until its re-created replica is a Raft voter again. A ready node
-/// tells operators that the cluster can survive the loss of another node.
+/// Checks that a node that had to copy a replica again from the leader reports ready only after
+/// that replica is a Raft voter. Operators rely on readiness to know that the cluster can survive
+/// the loss of another node.
 #[test]
 fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -187,9 +191,11 @@ fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     });
 }
 
-/// Two nodes accept messages while the third is down. Both crash, and one loses the end of its log.
-/// The other nodes must wait for the node with the complete log, so that no accepted message is
-/// lost.
+/// Checks that a replica that lost the end of its Raft log does not help to elect a leader.
+///
+/// Nodes 0 and 1 accept messages while node 2 is down. Both crash, and node 1 loses the end of its
+/// log. Nodes 1 and 2 must then wait for node 0, which has the only complete log. Otherwise
+/// accepted messages would be lost.
 #[test]
 fn sim_replica_with_truncated_log_does_not_vote() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -211,9 +217,9 @@ fn sim_replica_with_truncated_log_does_not_vote() {
     });
 }
 
-/// Checks that a replica is copied again from the leader after its disk lost writes that it had
-/// reported as synced. The node cannot detect the loss, but the leader knows how far the replica's
-/// log reached before.
+/// Checks that a replica is copied again from the leader if its disk has lost Raft log entries that
+/// were already synced. The affected node cannot detect this loss. The leader detects it, because
+/// it remembers the last entry that the replica confirmed.
 #[test]
 fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -234,8 +240,9 @@ fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     });
 }
 
-/// Checks that a backup contains each message that one shard sent to another exactly once, either
-/// as delivered or as pending. A cluster restored from the backup must continue from that state.
+/// Checks that a backup neither loses nor duplicates messages that are on their way from one shard
+/// to another. Each such message must be in the backup once, as delivered or as pending. A cluster
+/// that is restored from the backup must deliver the pending messages.
 #[test]
 fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {
@@ -261,8 +268,9 @@ fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
         simulate(seed, |seed| async move {
             let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
             let lost = usize::try_from(seed).unwrap() % world.node_count();
-            // Wait until all cluster features are enabled before killing the node. Features stay
-            // disabled if a node is lost before it has announced support for them.
+            // Wait until the cluster has enabled all optional features before killing a node. A
+            // feature is enabled only after every node has reported support for it, and a dead node
+            // cannot report.
             world.wait_for_features().await;
             world.kill_permanently(lost);
             world.run_with_faults(Duration::from_secs(20)).await;

@@ -215,7 +215,8 @@ fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
             world.wait_until_balanced().await;
             world.fabric.isolate(world::node_id(0));
             world.check_leases_exclusive(Duration::from_secs(8)).await;
-            // Confirm that the other nodes took over, so the lease check covered a real failover.
+            // Wait until the other nodes have elected new leaders. This confirms that the check for
+            // overlapping leader leases ran during a real failover.
             world.wait_for_leaders().await;
             world.check_one_leader_per_term();
         });
@@ -234,9 +235,9 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
                 world.start_node(index).await;
             }
             let gap = world.wait_for_leaders().await;
-            // Allow for two short startup delays. The metadata group, which lists the shards,
-            // elects its leader first, and then the shards do. Waiting for Raft's election timeout
-            // would take 2 to 4 s in each of these steps.
+            // The 3 s limit allows for two quick elections. First the metadata group (the Raft
+            // group that lists the shards) elects a leader, and then the shards do. If the nodes
+            // waited for Raft's election timeout, each step would take 2 to 4 s.
             assert!(
                 gap < Duration::from_secs(3),
                 "seed {seed}: electing leaders should take under 3 s, took {gap:?}"
@@ -246,8 +247,8 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
     });
 }
 
-/// Checks that clients get no permanent errors after all nodes restart. Right after a restart, a
-/// node's state can be older than the responses that it sent before.
+/// Checks that clients get only retryable errors after all nodes have restarted. Just after a
+/// restart, a node may not yet have applied writes that it confirmed to clients before the restart.
 #[test]
 fn sim_restarted_cluster_returns_no_permanent_errors() {
     for_each_seed(seeds_or(0..5), |seed| {
@@ -268,7 +269,8 @@ fn sim_restarted_cluster_returns_no_permanent_errors() {
 
 #[test]
 fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
-    // The seed selects which node runs the older release, so three seeds cover all three nodes.
+    // The random seed selects which node runs the older software release. With three seeds, each of
+    // the three nodes is selected once.
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
             let older = (seed % 3) as usize;
@@ -286,8 +288,8 @@ fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
             world.start_node(older).await;
             world.wait_until_ready().await;
             world.wait_for_features().await;
-            // A node that is downgraded to the previous release must fail, because it does not
-            // support the features that the cluster has enabled.
+            // Downgrade one node to the previous release. The node must stop with an error, because
+            // that release lacks features that the cluster has already enabled.
             world.crash(older);
             world.set_release(older, Release::Previous);
             world.start_node(older).await;

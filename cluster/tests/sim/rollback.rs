@@ -21,17 +21,18 @@ fn numbers(count: usize) -> Vec<usize> {
     (0..count).collect()
 }
 
-/// Starts a cluster whose Raft history splits into two conflicting branches.
+/// Starts a cluster and gives its nodes two conflicting versions of the Raft log.
 ///
-/// Nodes 0 and 1 accept messages 3 to 29 while node 2 is down. Node 1's disk is then rolled back.
-/// Nodes 1 and 2 accept messages 30 to 41, because node 2 cannot know of the rollback. Node 0 stays
-/// down.
+/// Nodes 0 and 1 accept messages 3 to 29 while node 2 is down. Node 1's disk is then restored from
+/// an older copy, so node 1 forgets those messages. Node 2 cannot know this, so nodes 1 and 2
+/// accept messages 30 to 41. Node 0 stays down.
 async fn start_forked_cluster(seed: u64) -> World {
     let mut world = World::start(seed).await;
     world.send_all(0, 0..3).await;
     sleep(Duration::from_secs(1)).await;
-    // Depending on the seed, node 2 crashes or stops gracefully. After a crash, both branches of
-    // the Raft history elect leaders for the same terms.
+    // Depending on the random seed, node 2 crashes or stops gracefully. If it crashes, the two
+    // conflicting versions of the Raft log that this function creates will use the same term
+    // numbers.
     match seed % 2 {
         0 => world.crash(2),
         _ => world.stop(2).await,
@@ -54,8 +55,9 @@ async fn start_forked_cluster(seed: u64) -> World {
     world
 }
 
-/// Starts node 0 after [`start_forked_cluster`], and waits until its diverged replicas have been
-/// copied again from their leaders.
+/// Starts node 0, whose Raft logs conflict with those of the other nodes after
+/// [`start_forked_cluster`]. Waits until its conflicting replicas have been copied again from their
+/// leaders.
 async fn rejoin_diverged_node(world: &mut World) {
     world.start_node(0).await;
     world.wait_for_alarm(0, ReplicaDiverged).await;
@@ -94,8 +96,8 @@ fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
             world.start_node(2).await;
             world.wait_for_alarm(1, DiskRollback).await;
             assert!(world.try_send(2, 30).await.is_err(), "seed {seed}");
-            // The node with the rolled-back disk must stay in quarantine after a restart, so the
-            // cluster remains unavailable.
+            // Restart node 1, whose disk was restored from an old copy. It must still not take part
+            // in Raft elections, so the cluster stays unavailable.
             world.crash(1);
             world.start_node(1).await;
             world.assert_unavailable_for(Duration::from_secs(10)).await;
@@ -112,8 +114,9 @@ fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
     });
 }
 
-/// Checks that a replica catches up after a disk rollback gave one Raft term two different leaders.
-/// Clients write nothing, so both branches of the history have the same log.
+/// Checks that a replica catches up after one Raft term had two different leaders. This happens
+/// because a node's disk is restored from an old copy, so the node votes twice in that term.
+/// Clients write nothing, so both leaders have the same log.
 #[test]
 fn sim_replica_that_accepted_another_leader_for_term_catches_up() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -144,8 +147,8 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
         simulate(seed, |seed| async move {
             let mut world = start_forked_cluster(seed).await;
             rejoin_diverged_node(&mut world).await;
-            // The node keeps a copy of its diverged replica and raises an alarm. The copy and the
-            // alarm must both survive a restart.
+            // Node 0 has saved a copy of its replica that conflicted with the leader, and has
+            // raised an alarm. The copy and the alarm must both still exist after a restart.
             world.crash(0);
             rejoin_diverged_node(&mut world).await;
             let premature = world.salvage(0, Discard).await;
@@ -198,7 +201,8 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            // Wait until every replica has synced its first entries.
+            // Wait until every replica has synced its first Raft log entries, so that the disk
+            // copies below contain them.
             sleep(Duration::from_secs(1)).await;
             let snapshots = [1, 2].map(|index| (index, world.snapshot_disk(index)));
             world.send_all(0, 0..10).await;
@@ -213,8 +217,9 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
             }
             assert!(world.try_send(1, 10).await.is_err(), "seed {seed}");
             (0..3).for_each(|index| world.crash(index));
-            // Quorum recovery must work from either survivor: the node with the current disk, or a
-            // node whose disk was rolled back.
+            // Recover the cluster from a single node. This must work with node 0, which has all 10
+            // messages. It must also work with node 1, whose disk was restored from an old copy and
+            // has none.
             let (survivor, messages) = if seed.is_multiple_of(2) { (0, 10) } else { (1, 0) };
             world.recover_from(survivor).await;
             world.start_node(survivor).await;
@@ -222,8 +227,8 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
             assert!(!world.has_alarm(survivor, DiskRollback), "seed {seed}");
             world.wait_until_ready().await;
             let mut received = world.receive_all(survivor).await;
-            // Ignore message 10. Sending it timed out, but it may still have reached the surviving
-            // node's log.
+            // Ignore message 10, which may or may not be stored. The request that sent it timed
+            // out, but it may still have reached the Raft log of the surviving node.
             received.retain(|number| *number != 10);
             assert_eq!(received, numbers(messages), "seed {seed}");
         });
@@ -243,8 +248,8 @@ fn sim_forced_discard_clears_alarm_without_salvage() {
 
 #[test]
 fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
-    // Seed 11 covers a replica that applies its last log entry right after the restart and then
-    // stays idle.
+    // Random seed 11 tests a special case: the modified replica applies its last log entry just
+    // after the restart, and then receives no further writes.
     for_each_seed(seeds_or([0, 11]), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
@@ -270,8 +275,9 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
             let mut world = World::start(seed).await;
             let index = world.rng.random_range(0..world.node_count());
             let snapshot = world.snapshot_disk(index);
-            // Other nodes detect a disk rollback from a counter that this node reports. Give them
-            // time to see the counter before a fault can disconnect them.
+            // Each node reports a counter to the other nodes, which use it to detect that the
+            // node's disk was restored from an old copy. Wait until they have seen this node's
+            // counter, before faults can disconnect them.
             sleep(Duration::from_secs(1)).await;
             world.run_with_faults(Duration::from_secs(6)).await;
             world.crash(index);

@@ -58,7 +58,8 @@ const MAILBOXES: usize = 5;
 const SENDERS: usize = 3;
 /// The number of clients that transfer money between account entities.
 const TRANSFER_CLIENTS: usize = 2;
-/// Maximum simulated time for a healed cluster to complete all outstanding requests.
+/// Maximum simulated time for the cluster to complete all outstanding requests after all injected
+/// faults have ended.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The layout of a simulated cluster.
@@ -74,7 +75,8 @@ impl ClusterSpec {
     /// Three nodes whose replicas never move.
     pub(crate) const THREE_NODES: Self =
         Self { zones: &["", "", ""], replace_after: Duration::from_secs(600) };
-    /// Five nodes in three zones. The cluster can replace any one of them.
+    /// A cluster of five nodes in three zones. If any one node is lost, its replicas can be
+    /// re-created on the other nodes.
     pub(crate) const FIVE_NODES: Self =
         Self { zones: &["a", "b", "c", "a", "b"], replace_after: Duration::from_secs(10) };
 }
@@ -103,13 +105,15 @@ struct RunningNode {
     snapshots: Arc<MemorySnapshots>,
     blobs: Arc<MemoryBlobStore>,
     sync_task: JoinHandle<()>,
-    /// No sync completes before this time.
+    /// The node's simulated disk completes no sync before this time. Tests set it to simulate a
+    /// blocked disk.
     stalled_until: Arc<Mutex<Instant>>,
 }
 
 struct SimClock {
     origin: Instant,
-    /// Milliseconds by which this node's wall clock is off.
+    /// Number of milliseconds by which this node's wall clock is ahead of the clock that all nodes
+    /// share.
     skew_ms: u64,
     /// Milliseconds by which all wall clocks have jumped.
     jump_ms: Arc<Mutex<i64>>,
@@ -158,7 +162,8 @@ pub(crate) struct World {
     /// The registered device of each mailbox.
     principals: Vec<Principal>,
     boot_count: u64,
-    /// Nodes that run the previous release, which announces no features.
+    /// Indexes of the nodes that run the previous software release, which supports none of the
+    /// optional cluster features.
     old_release_nodes: BTreeSet<usize>,
     /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
@@ -275,7 +280,8 @@ impl World {
         config.shards = SHARDS;
         config.replace_after = self.spec.replace_after;
         config.join_token = self.join_tokens.get(&index).cloned();
-        // Short intervals make every run include checkpoints, snapshots and log purges.
+        // Save the applied state and take Raft snapshots often, so that even a short test includes
+        // these operations and the log purges that follow them.
         config.checkpoint.max_age = Duration::from_secs(2);
         config.checkpoint.max_snapshot_age = Duration::from_secs(7);
         // Use a short interval, so that the storage encryption keys rotate while the test injects
@@ -362,14 +368,16 @@ impl World {
         };
     }
 
-    /// Returns the enabled features as seen by each running node.
+    /// Returns, for each running node, the bit mask of the optional cluster features that the node
+    /// knows to be enabled.
     pub(crate) fn features(&self) -> Vec<u64> {
         let topologies =
             self.running.iter().flatten().filter_map(|running| running.node.topology());
         topologies.map(|topology| topology.features).collect()
     }
 
-    /// Waits until every running node sees all supported features as enabled.
+    /// Waits until every running node knows that all optional cluster features of this release are
+    /// enabled.
     pub(crate) async fn wait_for_features(&self) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while self.features().iter().any(|features| *features != SUPPORTED_FEATURES) {
@@ -383,7 +391,7 @@ impl World {
         }
     }
 
-    /// Waits until a node fails, and returns the reason.
+    /// Waits until the node with this index stops because of a fatal error, and returns that error.
     pub(crate) async fn wait_for_failure(&self, index: usize) -> NodeFailure {
         let running = self.running[index].as_ref().unwrap();
         tokio::time::timeout(SETTLE_TIMEOUT, running.node.failed())
@@ -405,7 +413,7 @@ impl World {
         }
     }
 
-    /// Waits until leaders are spread evenly.
+    /// Waits until every shard has a leader, and all nodes lead about the same number of shards.
     pub(crate) async fn wait_until_balanced(&self) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
@@ -469,7 +477,8 @@ impl World {
         hasher.finish()
     }
 
-    /// Checks the guarantees to clients, and that the replicas of each shard are identical.
+    /// Checks that all messages and money transfers were handled correctly, and that all replicas
+    /// of each shard hold identical data.
     pub(crate) async fn check(&mut self) {
         self.check_deliveries();
         if self.supports_entities() {
@@ -488,7 +497,8 @@ impl World {
         }
     }
 
-    /// Returns `true` if all nodes support entities. The previous release does not.
+    /// Returns `true` if all nodes support entities (named sets of rows that change in one
+    /// transaction). Nodes that run the previous release do not support them.
     fn supports_entities(&self) -> bool {
         self.old_release_nodes.is_empty()
     }
@@ -522,7 +532,8 @@ impl World {
     async fn check_replicas(&self, shard: ShardId) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            // A node may still be dropping a replica that has just moved away.
+            // The shard may briefly have too many replicas, so retry in that case. After a replica
+            // moves to another node, the old node needs time to delete its copy.
             let replicas = self.replicas(shard);
             let applied: Vec<u64> = replicas.iter().map(ShardHandle::applied_index).collect();
             if replicas.len() == REPLICAS && applied.iter().all(|index| *index == applied[0]) {

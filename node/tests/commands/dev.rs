@@ -136,8 +136,9 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     let log = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(log.contains("is in use by another process; stop that process"), "{log}");
 
-    // Killing the supervisor stops the node and releases its data directory. The test then takes
-    // the lock, so the next node fails to start and `dev` must report why.
+    // Kill `heliograph dev`, which stops its node and unlocks the node's data directory. The test
+    // then locks that directory itself. The next `heliograph dev` cannot start its node, and must
+    // print the reason.
     dev.kill();
     let lock = open_lock_file(&data_dir);
     support::eventually(30, || lock.try_lock().map_err(|error| error.to_string()));

@@ -121,8 +121,8 @@ pub(crate) fn is_installed(program: &str) -> bool {
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
-/// Pastes a script into an interactive shell without user settings, and returns its standard
-/// output. Panics if the shell prints an error.
+/// Runs `script` as if a user had pasted it into an interactive shell, and returns the standard
+/// output. The shell loads no user configuration. Panics if the shell prints an error.
 pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
     let mut command = Command::new(shell);
     let home = tempfile::tempdir().unwrap();
@@ -347,8 +347,9 @@ pub(crate) fn init_tls(dir: &Path) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Configuration that lifts the limits on new devices and client addresses. All test devices are
-/// new and connect from loopback, and a developer's disk may be nearly full.
+/// Node configuration that removes the limits for newly registered devices and for each client IP
+/// address. Tests would otherwise reach these limits: all test devices are new, all connect from
+/// loopback, and a developer's disk may be nearly full.
 pub(crate) const LIMITS_CONFIG: &str = "[limits]\nnew-device-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
 /// Writes the configuration of a single-node cluster and returns its path.

@@ -52,7 +52,9 @@ fn every_alert_links_to_its_runbook() {
     assert_eq!(links, expected.collect::<Vec<_>>());
 }
 
-/// Adds the names of all tests and chaos profile faults under `dir` to `drills`.
+/// Collects in `drills` the names that a runbook may cite as its automated test. These are the
+/// names of all test functions under `dir`, and of all fault kinds in the chaos test profiles
+/// there.
 fn find_drills(dir: &Path, drills: &mut BTreeSet<String>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -30,8 +30,9 @@ fn dependencies_have_same_features_in_every_build() {
     assert!(all.len() > linked.len() && linked.len() > 100, "{all:?}");
     let assert_unified = |label: &str, args: &[&str], edges: &str| {
         let [used, own_linked] = resolve(args, edges);
-        // A dependency that only build scripts and macros use is compiled with different options
-        // than a linked one.
+        // Cargo builds a dependency again if its features differ from those of the workspace build.
+        // It also builds it again if only build scripts and macros use it here, while the workspace
+        // build links it. Those two uses have different compiler options.
         let is_rebuilt = |library: &&String| {
             !all.contains(*library) || linked.contains(*library) && !own_linked.contains(*library)
         };

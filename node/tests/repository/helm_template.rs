@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-/// A template split at each `{{`. Each segment holds an action and the literal text that follows
-/// it.
+/// The parts of a Helm template, split at each `{{`. Each part holds the expression between `{{`
+/// and `}}`, and the literal text that follows it.
 type Segments<'a> = &'a [(&'a str, &'a str)];
 
 /// Renders `template` with the given chart values.
@@ -17,8 +17,9 @@ pub(crate) fn render(template: &str, values: &Value) -> String {
     out
 }
 
-/// Renders the template up to the `{{ end }}` of the current block. Returns the rest of the
-/// template, starting with that `{{ end }}`.
+/// Renders the Helm template `segments` into `out`, and stops at the `{{ end }}` that closes the
+/// current `if`, `with` or `range` block. Returns the remaining segments, starting with that
+/// `{{ end }}`.
 fn render_block<'a>(mut segments: Segments<'a>, dot: &Value, out: &mut String) -> Segments<'a> {
     while let [(action, text), rest @ ..] = segments {
         if action.starts_with('-') {

@@ -135,8 +135,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster",
             "heliograph-cluster-api",
             "heliograph-mosaic-wire",
-            // Only tests use these crates, to simulate radios and to run a frontend on simulated
-            // nodes.
+            // Only the tests of `heliograph-chaos-tests` use the following crates. They simulate
+            // radios and run the Mosaic server on simulated nodes.
             "heliograph-mesh-sim",
             "heliograph-mosaic",
             "heliograph-mosaic-client",
@@ -156,8 +156,8 @@ const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("ractor", &["heliograph-cluster"]),
     ("clap", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
     ("figment", &["heliograph-node"]),
-    // `heliograph-features` lists anyhow only to unify its features, because other dependencies use
-    // it.
+    // `heliograph-features` does not call `anyhow`. It depends on `anyhow` only so that every build
+    // enables the same Cargo features of it, because third-party dependencies use it too.
     ("anyhow", &["heliograph-node", "heliograph-chaos-tests", "heliograph-features"]),
     ("tracing-subscriber", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
 ];

@@ -106,9 +106,11 @@ fn load(modules: &mut Modules, src: &Path, path: Segments, items: &[Item]) {
     modules.insert(path, module);
 }
 
-/// Returns the module that defines the item which `path` names in the module `from`.
+/// Resolves `path`, as written in the module `from`, and returns the module that defines the named
+/// item.
 ///
-/// A path into another crate resolves to `from`, or to the module that re-exports the item.
+/// If the item is defined in another crate, returns the local module that imports or re-exports it,
+/// which may be `from` itself.
 fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Segments {
     /// Recursion limit for imports that refer to themselves, such as `use bytes::bytes`.
     const MAX_DEPTH: usize = 8;

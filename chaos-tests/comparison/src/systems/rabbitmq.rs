@@ -254,8 +254,9 @@ impl Cluster for RabbitMqCluster {
     async fn restart(&mut self, node: usize) -> Result<()> {
         self.nodes[node] = Some(self.start_node(node)?);
         self.wait_until_ready(node).await?;
-        // This command fails while stopping the node `other` would cost any queue its quorum.
-        // Success shows that the restarted node's replicas are back online.
+        // Wait until the restarted node's replicas are back online. The RabbitMQ command below
+        // shows this: it succeeds only if every queue would keep its quorum without the node
+        // `other`.
         let other = (node + 1) % NODES;
         wait_until("all RabbitMQ queue replicas to be online", async || {
             let mut check = self.cli_command("rabbitmq-queues", other);

@@ -91,7 +91,8 @@ impl FakeBtcPay {
         self.store.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Takes the server down or brings it back up.
+    /// Makes the fake payment server unavailable if `is_down` is `true`, and available again
+    /// otherwise.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.store().is_down = is_down;
     }

@@ -8,10 +8,10 @@ use anyhow::{Result, ensure};
 const MAX_MESSAGES_PER_HOUR: usize = 10;
 /// Length of an hour in milliseconds.
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// States in which a message's history may end.
+/// The delivery states in which a message to a radio may be at the end of the test.
 const FINAL_STATES: [&str; 2] = ["DELIVERED", "FAILED"];
 
-/// The history of a message, as stored in the sender's account.
+/// The delivery states that a message to a radio went through, as stored in the sender's account.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageHistory {
     /// Message id, which is also the message's text.
@@ -39,7 +39,7 @@ pub(crate) struct AccountBalance {
     /// Total number of messages that the account's subscription plan allows in the current billing
     /// period.
     pub(crate) quota: u64,
-    /// Number of messages left in the quota.
+    /// Number of messages that the account may still send in the current billing period.
     pub(crate) remaining: u64,
     /// Number of subscription months that the account was granted.
     pub(crate) granted_months: u64,
@@ -57,7 +57,8 @@ impl MessageHistory {
     }
 }
 
-/// Checks that each message's history ends in a final delivery state and contains no state twice.
+/// Checks that each message ended in the state `DELIVERED` or `FAILED`, and that no message entered
+/// the same state twice.
 pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
     for message in messages {
         let states: Vec<_> = message.states.iter().map(|(state, _)| state.as_str()).collect();
@@ -80,8 +81,8 @@ pub(crate) fn check_final_state(messages: &[MessageHistory]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that no text was displayed twice or on the wrong radio, and that every delivered message
-/// was displayed.
+/// Checks that each text message was displayed at most once, and only on its recipient's radio.
+/// Also checks that every message in the state `DELIVERED` was displayed.
 pub(crate) fn check_displayed_once(
     messages: &[MessageHistory],
     displayed: &[DisplayedText],
@@ -106,7 +107,8 @@ pub(crate) fn check_displayed_once(
     Ok(())
 }
 
-/// Checks that the remaining quota equals the total quota minus the transmitted messages.
+/// Checks that the account was charged exactly once for each message that was transmitted to a
+/// radio. The remaining quota must equal the total quota minus those messages.
 pub(crate) fn check_quota_balance(
     messages: &[MessageHistory],
     account: AccountBalance,
@@ -142,8 +144,8 @@ pub(crate) fn check_paid_once(order: &str, payments: &[String], price: &str) -> 
 pub(crate) fn check_radio_rate_limit(messages: &[MessageHistory]) -> Result<()> {
     let mut queued_at = BTreeMap::<_, Vec<u64>>::new();
     for message in messages {
-        // Count only messages that reached the `QUEUED` state. A message reaches it only if the
-        // rate limit for its radio allowed it.
+        // Count only the messages that the radio's rate limit allowed. These are the messages that
+        // reached the `QUEUED` state.
         queued_at.entry(&message.radio).or_default().extend(message.entered_at("QUEUED"));
     }
     for (radio, mut queued_at) in queued_at {

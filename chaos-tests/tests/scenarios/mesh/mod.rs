@@ -32,9 +32,9 @@ use self::{
 use crate::support::RunParams;
 
 const USERS: usize = 4;
-/// Number of simulated sites, each with one Meshtastic gateway. Every user sends to a radio at the
-/// first site, and then to a radio at another site. A gateway needs 4 s to transmit one text
-/// message and its related packets.
+/// Number of simulated locations, each with one Meshtastic gateway and its radios. Every user sends
+/// messages to a radio at the first location, and then to radios at another location. A gateway
+/// needs 4 s to transmit one text message and its related packets.
 const SITES: usize = 4;
 /// Number of messages that each user sends to the radio that all users write to. The messages of
 /// all users together exceed that radio's hourly limit.
@@ -42,8 +42,8 @@ const MESSAGES_TO_SHARED_RADIO: usize = 3;
 /// Number of messages that each user sends to radios other than the one that all users write to. A
 /// user's total is one more than the rate limit allows in a burst, so one message has to wait.
 const MESSAGES_TO_OTHER_RADIOS: usize = 3;
-/// Minimum time for which faults are injected. By then the gateways have sent about half of the
-/// messages.
+/// Minimum duration of the fault injection. In this time, the Meshtastic gateways transmit about
+/// half of the test's messages.
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(20);
 /// Maximum time for all messages to reach a final state. An unacknowledged message is sent 3 times,
 /// 40 s apart.
@@ -124,7 +124,8 @@ async fn run_round(
     Ok(Round { sites, users })
 }
 
-/// Simulates one user, who buys a plan, sends messages, and then extends the plan.
+/// Simulates one user of the web app. The user buys a subscription plan, sends messages to radios,
+/// and then pays for more months.
 async fn run_user(
     user: Result<User>,
     (sites, billing, barrier): (&[Site], &FakeBtcPay, &Barrier),

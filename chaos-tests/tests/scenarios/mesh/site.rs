@@ -1,7 +1,7 @@
 //! A simulated Meshtastic gateway and the radios in its range.
 //!
-//! Tests can cut the gateway's link to the cluster. The radios stay on and record the texts that
-//! they display.
+//! Tests can interrupt the network connection between the gateway and the cluster. The radios keep
+//! running and record the text messages that they display.
 
 use std::{
     net::SocketAddr,
@@ -28,11 +28,12 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// State of the simulated network link between a Meshtastic gateway and the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkState {
-    /// The link works normally.
+    /// The connection between the gateway and the cluster works normally.
     Up,
-    /// The connection is closed at both ends.
+    /// The connection is closed, and both the gateway and the cluster node see the close.
     Closed,
-    /// The link is down, but the node's end of the connection stays open.
+    /// The gateway is disconnected, but the cluster node is not told, so the node's socket stays
+    /// open.
     Blackholed,
 }
 
@@ -108,8 +109,8 @@ async fn run_proxy(
     }
 }
 
-/// Records the text messages that the radios display. When the test requests an opt-out, a radio
-/// sends `STOP` to the relay.
+/// Records the text messages that the simulated radios display. When `opt_out` is notified, one
+/// radio sends `STOP` to the relay, to ask for no more messages from web users.
 async fn run_radios(
     mut radios: RadioSimHandle,
     displayed: Arc<Mutex<Vec<DisplayedText>>>,

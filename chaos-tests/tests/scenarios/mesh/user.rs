@@ -23,7 +23,7 @@ pub(crate) const PLAN: &str = "wanderer";
 pub(crate) const MONTHLY_QUOTA: u64 = 20;
 /// Length of a subscription month in seconds.
 const MONTH_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// Interval between polls of the subscription.
+/// Interval between requests that check whether the user's paid subscription is active.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time that one long poll waits for message changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub(crate) struct SentMessage {
     pub(crate) rejection: Option<String>,
 }
 
-/// A user's order for a paid subscription plan.
+/// A web user's order of a paid subscription plan for a number of months.
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
     /// Order id assigned by the server.
@@ -54,7 +54,8 @@ pub(crate) struct Order {
     pub(crate) months: u64,
 }
 
-/// Returns the API error of a rejected request. Any other error is passed on and fails the test.
+/// Extracts the API error from `error` if the server rejected the request. Returns any other error
+/// as `Err`, which fails the test.
 fn into_rejection(error: anyhow::Error) -> Result<ApiError> {
     let found = error.downcast_ref().and_then(terminal_error).cloned();
     found.ok_or(error)
@@ -108,7 +109,8 @@ impl User {
         Ok(SentMessage { id, radio: radio.to_owned(), rejection })
     }
 
-    /// Waits until every accepted message is delivered or has failed.
+    /// Waits until each message in `sent` that the server accepted has the state `DELIVERED` or
+    /// `FAILED`.
     pub(crate) async fn wait_for_final_states(
         &self,
         sent: &[SentMessage],
@@ -138,8 +140,8 @@ impl User {
         Ok(())
     }
 
-    /// Returns the history of each sent message. Accepted messages must have one, but rejected
-    /// messages may not.
+    /// Fetches the recorded delivery states of each message in `sent`. Fails if the server has no
+    /// record of an accepted message. A rejected message without a record is skipped.
     pub(crate) async fn fetch_histories(
         &self,
         sent: &[SentMessage],
@@ -171,8 +173,8 @@ impl User {
         Ok(histories)
     }
 
-    /// Polls until the account has all paid months, and returns its balance. After the deadline,
-    /// returns the incomplete balance.
+    /// Polls until the account has been credited with all subscription months in `orders`, and
+    /// returns the account's balance. If `deadline` passes first, returns the balance at that time.
     pub(crate) async fn wait_for_balance(
         &self,
         orders: &[Order],
@@ -184,8 +186,8 @@ impl User {
             let number = |name: &str| {
                 subscription[name].as_u64().with_context(|| format!("{name}: {subscription}"))
             };
-            // Convert the remaining time to months, rounding up. The result is exact because every
-            // subscription started only minutes ago.
+            // Convert the subscription's remaining time to months, rounding up. This gives the
+            // exact number of months, because every subscription started only minutes ago.
             let months = |name| -> Result<u64> {
                 Ok(number(name)?.saturating_sub(unix_seconds()).div_ceil(MONTH_SECONDS))
             };

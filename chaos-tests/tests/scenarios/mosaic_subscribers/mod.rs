@@ -27,10 +27,11 @@ use self::sim_node::{Endpoint, SimNode};
 
 const AUTHORS: u8 = 4;
 const CRASHES: u8 = 4;
-/// Maximum time for a subscriber to catch up, in simulated time.
+/// Maximum simulated time for a subscriber to receive all Mosaic records that the cluster has
+/// accepted.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ids of the records that one subscription has received.
+/// Ids of the Mosaic records that one subscriber has received.
 type SeenRecords = watch::Sender<BTreeSet<Reference>>;
 
 #[test]
@@ -51,7 +52,8 @@ async fn run(seed: u64) -> Result<()> {
     let mut nodes = SimNode::new_cluster(seed);
     try_join_all(nodes.iter_mut().map(SimNode::start)).await?;
     let endpoints = nodes.each_ref().map(|node| node.endpoint.clone());
-    // Each of the three filters matches all records.
+    // Build three subscription filters: by author, by tag and by kind. Each filter matches every
+    // Mosaic record in this test.
     let elements = [
         FilterElement::Authors(
             (0..AUTHORS).map(|author| author_key(author).public_key()).collect(),
@@ -70,8 +72,8 @@ async fn run(seed: u64) -> Result<()> {
             let (written, ()) =
                 tokio::try_join!(writers, restart_random_leader(&mut nodes, &mut rng))?;
             accepted.extend(written.into_iter().flatten());
-            // After each crash, subscribers on surviving nodes must receive all records without
-            // resubscribing.
+            // After each crash, every subscriber must receive all accepted records. A subscriber
+            // whose node did not crash must receive them without subscribing again.
             for (index, seen) in seen.iter().enumerate() {
                 let has_all = timeout(TIMEOUT, seen.subscribe().wait_for(|seen| *seen == accepted))
                     .await
@@ -87,7 +89,7 @@ async fn run(seed: u64) -> Result<()> {
         Ok(())
     };
     tokio::select! {
-        biased; // A subscriber's error is more specific than the workload's.
+        biased; // Poll the subscribers first, because their errors give more detail.
         failed = try_join_all(subscribers) => failed.map(drop),
         result = workload => result,
     }
@@ -110,8 +112,9 @@ fn tags() -> Vec<u8> {
     Tag::notify(&author_key(AUTHORS).public_key())
 }
 
-/// Submits 8 records, trying each node in turn until they are accepted. The first author submits
-/// one at a time, and the others pipeline several.
+/// Submits 8 Mosaic records as `author`, trying each node in turn until the records are accepted.
+/// Author 0 waits for the response to each record. The other authors send several records before
+/// they wait.
 async fn submit_records(endpoints: &[Endpoint], author: u8, round: u8) -> Result<Vec<Reference>> {
     let batch_size = 1 + usize::from(author);
     let sign = |number| {
@@ -161,8 +164,8 @@ async fn try_submit(mut stream: MessageStream, records: &[Record]) -> Result<boo
     Ok(true)
 }
 
-/// Subscribes to a filter indefinitely, and resubscribes only when the subscriber's own node
-/// crashes.
+/// Subscribes to the Mosaic records that match `element`, and adds their ids to `seen`. Runs until
+/// an error occurs. Subscribes again only after the node that it is connected to has crashed.
 async fn run_subscriber(
     endpoint: &Endpoint,
     element: &FilterElement,

@@ -24,7 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 const NODE_IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// Simulated sync latency, long enough that crashes lose some unsynced writes.
+/// Simulated duration of a disk sync. It is long enough that a crash loses some unsynced writes.
 const SYNC_LATENCY: Duration = Duration::from_millis(20);
 
 /// Simulated clock and random number generator shared by all nodes.
@@ -44,8 +44,9 @@ impl Entropy for SimEnv {
     }
 }
 
-/// The server through which clients connect to a simulated node, available while the node is up.
-/// Its cancellation token is canceled when the node crashes.
+/// The place where test clients connect to a simulated node. While the node runs, it holds the
+/// node's server and a cancellation token. A crash cancels the token, which closes all client
+/// connections.
 #[derive(Clone, Default)]
 pub(super) struct Endpoint(watch::Sender<Option<(InProcessServer, CancellationToken)>>);
 

@@ -18,10 +18,11 @@ use tokio::time::Instant;
 #[derive(Default)]
 struct State {
     delay: Duration,
-    /// Number of requests that still succeed. All later requests fail until this is reset.
+    /// Number of further bulk transfer requests that succeed before all requests start to fail.
+    /// `None` means that no request fails.
     fail_after: Option<usize>,
     delivered: Vec<(usize, u64)>,
-    /// Number of requests in flight from each node.
+    /// Number of bulk transfer requests that each node has sent and that have not completed yet.
     in_flight: BTreeMap<NodeId, usize>,
     max_in_flight: usize,
     lost: usize,
@@ -40,7 +41,8 @@ fn digest(bytes: &[u8]) -> (usize, u64) {
 }
 
 impl BulkLaneFaults {
-    /// Adds `delay` to every bulk request.
+    /// Delays every request for a large transfer between nodes, such as a snapshot chunk, by
+    /// `delay`.
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.0.lock().delay = delay;
     }
@@ -55,7 +57,7 @@ impl BulkLaneFaults {
         self.0.lock().fail_after = None;
     }
 
-    /// Returns the number of requests that were failed on purpose.
+    /// Returns the number of bulk transfer requests that failed because of an injected fault.
     pub(crate) fn lost(&self) -> usize {
         self.0.lock().lost
     }
@@ -72,7 +74,8 @@ impl BulkLaneFaults {
         (total, chunks.len())
     }
 
-    /// Returns the highest number of concurrent bulk requests from any one node.
+    /// Returns the highest number of large transfer requests that a single node had in flight at
+    /// the same time.
     pub(crate) fn max_in_flight(&self) -> usize {
         self.0.lock().max_in_flight
     }

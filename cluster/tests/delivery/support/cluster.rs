@@ -101,7 +101,8 @@ impl Cluster {
         Self::start_with(seed, CheckpointConfig::default(), &BulkLaneFaults::default()).await
     }
 
-    /// Starts a cluster with custom checkpoint settings and bulk lane faults.
+    /// Starts a cluster with the given checkpoint settings. `bulk_faults` lets the test delay or
+    /// fail large transfers between nodes, such as snapshots.
     pub(crate) async fn start_with(
         seed: u64,
         checkpoint: CheckpointConfig,
@@ -217,8 +218,8 @@ impl Cluster {
         self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
     }
 
-    /// Writes a blob chunk that nothing refers to onto a node's disk. This simulates an abandoned
-    /// upload that expires at `expires_ms`.
+    /// Writes a chunk file that belongs to no message or file onto a node's disk. This simulates an
+    /// abandoned upload that expires at `expires_ms`.
     pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
         let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);
@@ -330,7 +331,8 @@ impl Cluster {
     }
 }
 
-/// Simulates a disk that syncs queued log writes after 0.5 ms.
+/// Simulates the disk under a node's Raft log. Whenever writes are queued, waits 0.5 ms and then
+/// syncs them.
 async fn run_log_sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
     loop {
         queued.notified().await;

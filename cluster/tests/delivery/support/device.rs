@@ -120,7 +120,7 @@ pub(crate) fn ids(messages: &[Message]) -> Vec<String> {
     messages.iter().map(|message| message.message_id.as_str().to_owned()).collect()
 }
 
-/// A bounded queue of the pushes sent to a connection.
+/// A bounded queue of the messages and notices that the relay has pushed to one client connection.
 pub(crate) struct PushQueue {
     capacity: usize,
     supports_backpressure: bool,
@@ -132,7 +132,8 @@ impl PushQueue {
         Self { capacity, supports_backpressure: false, pushes: Mutex::default() }
     }
 
-    /// Creates a queue whose rejected pushes are redelivered later.
+    /// Creates a queue that holds `capacity` items and supports backpressure. When the queue is
+    /// full, the relay sends the rejected items again later instead of closing the connection.
     pub(crate) fn with_backpressure(capacity: usize) -> Self {
         Self { supports_backpressure: true, ..Self::new(capacity) }
     }
@@ -161,13 +162,14 @@ impl PushSink for PushQueue {
 pub(crate) struct Connection {
     pub(crate) queue: Arc<PushQueue>,
     pub(crate) session: Arc<dyn Session>,
-    /// The messages received so far, in order.
+    /// The messages that this connection has received so far, in order of arrival.
     pub(crate) received: Vec<Arc<Message>>,
 }
 
 impl Connection {
-    /// Takes everything from the connection's push queue and marks the messages as delivered.
-    /// Returns the other pushed items, such as notices.
+    /// Reads everything that the relay has pushed to this connection. Adds the messages to
+    /// `received` and reports them to the relay as delivered. Returns all other items, such as
+    /// notices.
     pub(crate) fn read(&mut self) -> Vec<Push> {
         let mut other = Vec::new();
         for push in self.queue.take() {
@@ -188,7 +190,8 @@ impl Connection {
         self.received.iter().map(|message| message.message_id.as_str()).collect()
     }
 
-    /// Reads until `count` messages have arrived, and asserts that there are no more.
+    /// Waits until this connection has received `count` messages in total. Panics if it has
+    /// received more.
     pub(crate) async fn wait_for_messages(&mut self, count: usize) {
         eventually("the expected messages arrive", || {
             self.read();

@@ -34,13 +34,14 @@ pub(crate) struct Backup {
 }
 
 impl World {
-    /// Runs transfers between accounts for `duration`.
+    /// Runs simulated clients that transfer money between bank accounts for `duration`.
     pub(crate) async fn run_transfers(&mut self, duration: Duration) {
         self.with_transfers(tokio::time::sleep(duration)).await;
     }
 
-    /// Takes a backup while clients transfer money and the network has partitions and latency
-    /// spikes. The shards therefore receive the backup request at different times.
+    /// Takes a backup while simulated clients transfer money between accounts. Network partitions
+    /// and delays are injected meanwhile, so that the shards receive the backup request at
+    /// different times.
     pub(crate) async fn back_up(&mut self) -> Backup {
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
         let fabric = self.fabric.clone();
@@ -63,7 +64,7 @@ impl World {
             };
             tokio::time::sleep(Duration::from_secs(2)).await;
             tokio::select! {
-                biased; // Poll the backup before the fault injection.
+                biased; // Use a fixed polling order: first the backup, then the faults.
                 backup = take_backup(&admins) => {
                     fabric.heal();
                     fabric.reconfigure(|network| *network = SimConfig::default());
@@ -124,7 +125,7 @@ impl World {
         let mut restoring = pin!(restore(manifest, groups, None, &config, &stores, |_| ()));
         loop {
             tokio::select! {
-                biased; // Poll the restore before syncing the log again.
+                biased; // Check whether the restore has finished before syncing the log again.
                 result = &mut restoring => {
                     result.unwrap();
                     break;
@@ -137,7 +138,8 @@ impl World {
         self.disks[index].keys = self.disks[index].keys.detach();
     }
 
-    /// Waits until all transfers are credited, and checks that the total balance is unchanged.
+    /// Waits until every money transfer has reached its destination account. Then checks that the
+    /// sum of all account balances is unchanged.
     pub(crate) async fn check_balances(&self) {
         let node = &self
             .running
@@ -150,7 +152,8 @@ impl World {
     }
 }
 
-/// Takes a backup through any available node, and starts over if a snapshot cannot be downloaded.
+/// Takes a backup by downloading a snapshot of every Raft group through one node. If a download
+/// fails, starts again with the next node in `admins`.
 async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     for admin in admins.iter().cycle() {

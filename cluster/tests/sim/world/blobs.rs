@@ -14,15 +14,17 @@ use tokio::time::Instant;
 use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};
 use crate::clients;
 
-/// The number of large messages that no client reads. Because no read triggers a repair, only a
-/// replica's background check can repair their blobs.
+/// The number of large messages that the test stores and no client reads. Reading a message would
+/// repair its missing content. These messages therefore test that a replica's background check also
+/// repairs it.
 const UNREAD_MESSAGES: u8 = 4;
-/// The size of each unread message in bytes. It is large enough for the message to be stored as a
-/// blob.
+/// The size in bytes of each message that no client reads. It is so large that the content is
+/// stored outside the Raft log, as a blob.
 const UNREAD_BYTES: usize = 70_000;
 
 impl World {
-    /// Stores large messages in a mailbox that no client reads.
+    /// Sends `UNREAD_MESSAGES` large messages to a mailbox that no client reads, so that their
+    /// content stays on disk.
     pub(crate) async fn store_unread_blobs(&self) {
         let relay = self.running.iter().flatten().next().unwrap().node.relay();
         clients::register(relay.as_ref(), MAILBOXES).await;
@@ -43,10 +45,11 @@ impl World {
         }
     }
 
-    /// Deletes blob files of random nodes for `duration`, but never the last copy of a file.
+    /// For `duration`, repeatedly deletes the files that hold the content of large messages from a
+    /// random node. Never deletes the last copy of a file.
     ///
-    /// The last copy is often on a node that is down or partitioned. The test fails if a client
-    /// receives a message whose content is reported as lost.
+    /// The last copy is often on a node that is down or unreachable. The cluster must not report
+    /// such content as lost, and the test fails if a client receives such a report.
     pub(crate) fn delete_blobs_for(&mut self, duration: Duration) {
         let disks: Vec<_> = self.disks.iter().map(|disk| disk.blobs.clone()).collect();
         let (mut rng, end) =

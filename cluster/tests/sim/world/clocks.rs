@@ -11,11 +11,12 @@ use super::{SETTLE_TIMEOUT, SHARDS, SimClock, World};
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 
-/// The offsets that random jumps choose from: the correct time, and times that are far off.
+/// The possible errors of the wall clocks after a random jump, in milliseconds. The value 0 means
+/// the correct time.
 const JUMPS_MS: [i64; 5] = [0, 2 * DAY_MS, 365 * DAY_MS, -2 * DAY_MS, -365 * DAY_MS];
 
 impl World {
-    /// Returns a running node.
+    /// Returns the node with this index. Panics if the node is not running.
     pub(crate) fn running_node(&self, index: usize) -> &Node {
         &self.running[index].as_ref().expect("the node should be running").node
     }
@@ -25,13 +26,14 @@ impl World {
         *self.clock_jump_ms.lock() = offset_ms;
     }
 
-    /// Returns the wall clock time of a node without skew.
+    /// Returns the simulated wall clock time in milliseconds. It includes jumps of all clocks, but
+    /// not the small clock error of any single node.
     pub(crate) fn wall_ms(&self) -> u64 {
         SimClock { origin: self.origin, skew_ms: 0, jump_ms: self.clock_jump_ms.clone() }.wall_ms()
     }
 
-    /// Makes all wall clocks jump at random for `duration`, in the background, and then corrects
-    /// them.
+    /// Starts a background task that repeatedly sets the wall clocks of all nodes to a random time.
+    /// After `duration`, the task sets them to the correct time.
     pub(crate) fn jump_clocks_for(&self, duration: Duration) {
         let (jump_ms, mut rng) = (self.clock_jump_ms.clone(), SmallRng::seed_from_u64(self.seed));
         let end = Instant::now() + duration;
@@ -44,16 +46,16 @@ impl World {
         });
     }
 
-    /// Returns the number of active `ClockJump` alarms on all running nodes. The leader of each
-    /// shard raises a separate alarm.
+    /// Returns the total number of active `ClockJump` alarms on the running nodes. Each shard's
+    /// leader raises one such alarm when the wall clock changes by a large amount.
     pub(crate) fn clock_alarms(&self) -> usize {
         let alarms =
             self.running.iter().flatten().flat_map(|running| running.node.alarms().list(0));
         alarms.filter(|alarm| alarm.kind == AlarmKind::ClockJump).count()
     }
 
-    /// Waits until every shard has a `ClockJump` alarm if `are_raised` is `true`, or until no shard
-    /// has that alarm otherwise.
+    /// If `are_raised` is `true`, waits until every shard reports a jump of the wall clock with a
+    /// `ClockJump` alarm. Otherwise, waits until all of these alarms are cleared.
     pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
         let (deadline, expected) = (Instant::now() + SETTLE_TIMEOUT, usize::from(SHARDS));
         while self.clock_alarms() != if are_raised { expected } else { 0 } {

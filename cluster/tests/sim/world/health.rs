@@ -79,7 +79,8 @@ impl World {
         while Instant::now() < end {
             for running in self.running.iter().flatten() {
                 let requested_at = self.origin.elapsed();
-                // A node that has just started may not know the cluster yet.
+                // Ignore a failed status request. A node that has just started may not know the
+                // cluster's members yet.
                 if let Ok(status) =
                     running.node.admin().status(Instant::now() + SETTLE_TIMEOUT).await
                 {

@@ -72,7 +72,8 @@ impl World {
         self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
     }
 
-    /// Returns `true` if the node has a replica or is scheduled to get one.
+    /// Returns `true` if the node holds a replica of any Raft group, or if a replica is planned to
+    /// move to the node.
     pub(crate) fn has_replicas(&self, index: usize) -> bool {
         let topology = self.topology();
         topology
@@ -164,8 +165,8 @@ impl World {
         self.fabric.crash(node_id(index));
     }
 
-    /// Asserts that no replica was re-seeded. With healthy disks, no replica may be mistaken for a
-    /// corrupt one.
+    /// Asserts that no replica was discarded and copied again from its leader. If the disks had no
+    /// faults, that would mean that a node wrongly considered a replica corrupt.
     pub(crate) fn assert_no_reseeds(&self) {
         let topology = self.topology();
         for placement in topology.shards.iter().chain([&topology.metadata]) {
@@ -180,7 +181,8 @@ impl World {
         self.disks[index] = empty_disk();
     }
 
-    /// Reports the node's disk as lost and stores the join token for its next start.
+    /// Runs the admin command that lets a node rejoin the cluster after it has lost its disk.
+    /// Stores the resulting join token, which the node uses at its next start.
     pub(crate) async fn replace_node(&mut self, index: usize) {
         self.issue_join_token(index, AdminCommand::Replace { node: node_id(index).0 }).await;
     }

@@ -1,5 +1,5 @@
-//! Simulates disks that are rolled back to an older state. Also has helpers that check alarms and
-//! recover messages from diverged replicas.
+//! Simulates restoring a node's disk from an older copy. Also has helpers that check alarms, and
+//! that recover messages from replicas whose data conflicts with the leader's.
 
 use std::{sync::Arc, time::Duration};
 
@@ -56,8 +56,8 @@ impl World {
         self.disks[index] = snapshot.0;
     }
 
-    /// Recovers the cluster from a permanent loss of quorum, using one stopped node as the only
-    /// survivor.
+    /// Recovers the cluster after a majority of its nodes was permanently lost. The stopped node
+    /// with this index becomes the only member.
     pub(crate) async fn recover_from(&self, index: usize) {
         let (disk, node) = (&self.disks[index], node_id(index));
         let queued = Arc::new(Notify::new());
@@ -83,7 +83,9 @@ impl World {
         quorum_recovery::apply(&plan, &survivors).await.unwrap();
     }
 
-    /// Adds a row with valid checksums to a stopped replica, as a nondeterministic bug would.
+    /// Adds an extra row to a shard's replica on a stopped node, so that the replica differs from
+    /// the other replicas. The row has valid checksums, as if a nondeterministic bug had written
+    /// it.
     pub(crate) fn add_stray_row(&self, index: usize, shard: ShardId) {
         assert!(!self.is_up(index));
         let store = Arc::new(MemoryStore::open(&self.disks[index].state));
@@ -180,8 +182,9 @@ impl World {
         sleep(Duration::from_secs(6)).await;
     }
 
-    /// Runs the `salvage` admin command, which recovers or discards the messages in a node's
-    /// diverged replicas. Sends the command to the running node with the highest index.
+    /// Runs the `salvage` admin command for the node with this index. The command recovers or
+    /// discards the messages in that node's replicas that conflicted with their leaders. The
+    /// request is sent to the running node with the highest index.
     pub(crate) async fn salvage(
         &self,
         index: usize,

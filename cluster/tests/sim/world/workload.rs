@@ -87,7 +87,8 @@ impl World {
         }
     }
 
-    /// Starts `count` transfer clients. Setting the returned flag stops them.
+    /// Starts `count` simulated clients that transfer money between bank accounts. The clients stop
+    /// when the caller sets the returned flag to `true`.
     pub(super) fn start_transfer_clients(&mut self, count: usize) -> Rc<Cell<bool>> {
         let stop = Rc::new(Cell::new(false));
         for _ in 0..count {
@@ -104,8 +105,8 @@ impl World {
         stop
     }
 
-    /// Heals all partitions, restarts stopped nodes, and waits until every accepted message is
-    /// delivered.
+    /// Removes all network partitions and restarts the stopped nodes. Then waits until every
+    /// accepted message has been delivered.
     pub(crate) async fn heal_and_settle(&mut self) {
         self.fabric.heal();
         tracing::debug!("healed all partitions");
@@ -119,7 +120,9 @@ impl World {
             .run_until(async {
                 self.wait_until_ready().await;
                 let deadline = Instant::now() + SETTLE_TIMEOUT / 2;
-                // Wait for the senders too, because their last attempt may still be accepted.
+                // Wait until all messages are delivered and all sender clients have finished. The
+                // relay may still accept a sender's last request, which adds another message to
+                // deliver.
                 let is_busy = || {
                     let has_undelivered = self.checker.borrow().outstanding() > 0;
                     self.active_senders.get() > 0

@@ -47,7 +47,8 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     let human_output = utf8(&run_cluster(dir.path(), &["status"]).stdout);
     assert!(human_output.contains(&format!("healthy, 3 nodes, {GROUPS} groups")), "{human_output}");
 
-    // A new cluster has no dead letters to list, retry or drop.
+    // Test the `dead-letters` commands, which list, retry and drop messages that keep failing. A
+    // new cluster has no such messages.
     let dead_letters =
         json(&run_cluster(dir.path(), &["dead-letters", "list", "--output", "json"]));
     assert_eq!(
@@ -118,8 +119,9 @@ fn assert_removal_blocked(dir: &Path) {
     });
     let reason = "node 3 cannot leave: too few other nodes can take its replicas; add a node";
     assert!(utf8(&run(&["status"]).stdout).contains(reason));
-    // Draining the node for an upgrade must not cancel the removal. These commands also leave
-    // enough time for a replica to move, if that were possible.
+    // The removal of node 3 is still pending. Draining the node, as an operator does before an
+    // upgrade, must not cancel the removal. The two commands also take long enough to show that no
+    // replica leaves the node.
     assert!(run(&["drain", "3", "--wait"]).status.success());
     assert!(run(&["rebalance", "--wait"]).status.success());
     let status = node_status(dir, 3);
@@ -165,7 +167,7 @@ fn join_drain_and_remove_change_node_state() {
     assert!(removed.status.success(), "{}", utf8(&removed.stderr));
     assert_eq!(node_status(dir.path(), 4), Value::Null);
 
-    // Invalid requests are rejected with a reason.
+    // Invalid `drain` and `join` commands must fail with a message that explains the problem.
     assert!(run_rejected(&["drain", "9"]).contains("the cluster has no node 9"));
     assert!(
         run_rejected(&["join", "2", "--address", "a:1"]).contains("this node has joined already")

@@ -73,7 +73,8 @@ fn config_drift_is_reported_until_resolved() {
     assert!(metrics().contains("heliograph_node_config_drift{key=\"cluster.replicas\"} 1"));
     drop(node);
 
-    // A setting that is in effect but absent from the configuration file does not count as drift.
+    // Remove the setting from the configuration file, while it stays in effect in the cluster.
+    // `doctor` must not report this as a mismatch between the file and the cluster.
     fs::write(&cluster_toml, one_node).unwrap();
     let _node = start("replicas = 1\nshards = 1", "");
     wait_for(status, |output| output.contains(": healthy, "));

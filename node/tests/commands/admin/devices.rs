@@ -47,7 +47,8 @@ fn invite_mode_registers_only_invited_devices() {
     let node = AdminNode::start("registration = \"invite\"");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Retry until the cluster has formed and enabled entities.
+    // Retry the `invite` command until it succeeds. It fails until the new cluster has formed and
+    // has enabled the storage feature that invitations need.
     let invited = support::eventually(60, || {
         let invited = devices(&["invite", "--devices", "2", "--note", "the school"]);
         if invited.status.success() { Ok(utf8(&invited.stdout)) } else { Err(invited) }
@@ -92,7 +93,8 @@ fn operator_releases_device_id_to_new_key() {
     let node = AdminNode::start("");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Retry until the cluster has enabled the features that takeovers need.
+    // Retry until the new cluster has enabled the features that are needed to transfer a device id
+    // to a new key (a takeover).
     support::eventually(60, || match devices(&["takeovers"]) {
         requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),

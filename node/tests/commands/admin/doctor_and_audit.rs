@@ -69,8 +69,8 @@ fn audit_log_records_only_authenticated_admin_requests() {
     let attempts = (0..200).take_while(|wait| {
         let mut stream = TcpStream::connect(admin_client.address()).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        // Wait longer on each attempt, to disconnect after the node starts the request but before
-        // it responds.
+        // Try to disconnect after the node has started the admin request, but before it responds.
+        // The right moment is unknown, so wait 1 ms longer on each attempt.
         support::idle(Duration::from_millis(*wait));
         drop(stream);
         !is_drained()

@@ -177,7 +177,8 @@ fn messages_survive_node_join_replacement_and_removal() {
     send(&fourth, &alice, 4);
     assert_eq!(pending_ids(&fourth, &bob), ["m0", "m1", "m2", "m3", "m4"]);
 
-    // Node 1 loses its disk. It cannot rejoin with an empty disk until it has a replacement token.
+    // Delete node 1's data directory to simulate a lost disk. The node must not rejoin the cluster
+    // until it has a join token from `heliograph cluster replace`.
     kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");

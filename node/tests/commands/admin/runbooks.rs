@@ -241,8 +241,8 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
     let node = SingleNode::start("[storage]\nkey-rotation-interval = \"2s\"");
     let epoch = metric(&node.client, "heliograph_node_key_rotation_interval_seconds", &[]);
     let epochs = || metric(&node.client, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
-    // Replace the newest key with a symlink to a directory, so that even root cannot overwrite the
-    // key.
+    // Make it impossible for the node to destroy its newest storage key. Replace the key file with
+    // a symlink to a directory, which even root cannot overwrite.
     support::signal(node.process.0.id(), Signal::STOP);
     let files = fs::read_dir(node.dir.path().join("data/keys")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());

@@ -42,8 +42,8 @@ fn cluster_settings_take_effect_at_runtime() {
     let (code, problem) = nodes[2].post("/api/v1/files/send", &alice, &file).unwrap();
     assert_eq!((code, &problem["code"]), (403, &json!("feature_disabled")));
 
-    // Shards enforce some settings, such as the mailbox size. Those settings are replicated through
-    // each shard's Raft log, so they apply on every node.
+    // Test a setting that the shards enforce, here the maximum number of messages in a mailbox.
+    // Such settings are replicated through each shard's Raft log, so they apply on every node.
     set(dir.path(), "mailbox-messages", "100");
     let sent = |number: usize| send(&nodes[number % 3], &alice, &format!("m{number}"));
     let mut numbers = 0..;
@@ -116,11 +116,12 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     };
     set(dir.path(), "sender-messages", "200");
     for other in &recipients {
-        // Send enough messages that each shard reports this sender's usage to the other shards.
+        // Send 40 messages to each recipient. A shard tells the other shards about a sender's quota
+        // usage only if the sender has enough messages stored there.
         (0..40).for_each(|_| assert!(matches!(send(other).0, 202 | 429)));
     }
-    // After the shard leaders have exchanged the sender's quota usage, the sender's messages to any
-    // recipient must be rejected.
+    // Alice is now over her cluster-wide quota. Once the shard leaders have exchanged their usage
+    // counts, her messages to any recipient must be rejected.
     for other in [&recipients[0], &recipients[5]] {
         support::eventually(20, || match send(other) {
             (429, problem) if problem["code"] == "sender_quota_exceeded" => Ok(()),

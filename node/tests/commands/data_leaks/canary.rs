@@ -10,26 +10,28 @@ use base64::{
 /// How long a node may keep a canary (a unique marker string in client data) on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retention {
-    /// The canary must never be stored.
+    /// The marker string must never be written to a node's disk.
     Never,
-    /// The marker string belongs to a request that was written to the log and then rejected. It may
-    /// stay on disk, encrypted, until its storage key is destroyed.
+    /// The marker string is part of a request that a node wrote to the Raft log and then rejected.
+    /// The string may stay on disk in encrypted form until its encryption key is destroyed.
     Transient,
-    /// The marker string is part of a message. It stays on disk, encrypted, until the message is
-    /// acknowledged or canceled and the storage key is destroyed.
+    /// The marker string is part of a message. It may stay on disk in encrypted form until two
+    /// things have happened: the message was acknowledged or canceled, and its encryption key was
+    /// destroyed.
     Message,
-    /// The marker string is part of a device's registration and is stored for as long as the device
-    /// exists.
+    /// The marker string is part of a device's registration data. Nodes store it for as long as the
+    /// device is registered.
     Device,
 }
 
-/// All canaries of a test, by descriptive name.
+/// The canaries of a test, indexed by a descriptive name. A canary is a unique marker string that
+/// the test puts into client data to detect leaks.
 #[derive(Default)]
 pub(super) struct Canaries(BTreeMap<&'static str, (Retention, Vec<u8>)>);
 
 impl Canaries {
-    /// Creates and returns a canary. It contains a non-ASCII letter, so its escaped forms in URLs
-    /// and JSON differ from the plain text.
+    /// Creates and returns a unique marker string (canary). The string contains a non-ASCII letter,
+    /// so that the test also covers its escaped forms in URLs and JSON.
     pub(super) fn add(&mut self, name: &'static str, retention: Retention) -> String {
         let hash = blake3::hash(name.as_bytes()).to_hex();
         let canary = format!("{}é{}", &hash[..14], &hash[14..30]);
@@ -37,14 +39,16 @@ impl Canaries {
         canary
     }
 
-    /// Creates and returns a canary for a field that allows only ASCII.
+    /// Creates and returns a unique marker string (canary) that has only ASCII characters, for
+    /// request fields that allow no others.
     pub(super) fn add_ascii(&mut self, name: &'static str, retention: Retention) -> String {
         let canary = blake3::hash(name.as_bytes()).to_hex()[..32].to_owned();
         self.insert(name, retention, &canary);
         canary
     }
 
-    /// Adds an existing value as a canary, such as an API key that the server generated.
+    /// Adds an existing string to the marker strings (canaries) that the test searches for. An
+    /// example is an API key that the server generated.
     pub(super) fn insert(&mut self, name: &'static str, retention: Retention, canary: &str) {
         let previous = self.0.insert(name, (retention, canary.as_bytes().to_vec()));
         assert!(previous.is_none() && canary.len() >= 16, "{name}");
@@ -57,7 +61,8 @@ impl Canaries {
         matching.map(|(name, _)| *name).collect()
     }
 
-    /// Builds a matcher that finds all canaries in all encodings.
+    /// Builds a `Matcher` that searches for all of the test's marker strings, in plain text and in
+    /// encodings such as hex and Base64.
     pub(super) fn matcher(&self) -> Matcher {
         let mut matcher = Matcher { needles: Vec::new(), by_prefix: vec![Vec::new(); 1 << 16] };
         for (name, (_, canary)) in &self.0 {
@@ -71,7 +76,8 @@ impl Canaries {
     }
 }
 
-/// Returns every encoded form of a canary, each with the name of its encoding.
+/// Returns the marker string `canary` in each encoding that the test searches for, such as hex or
+/// Base64. Each result includes the name of its encoding.
 fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let text = str::from_utf8(canary).unwrap();
     let percent = |is_upper: bool| {
@@ -97,7 +103,8 @@ fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("escaped", canary.escape_ascii().to_string()),
         ("as decimal bytes", numbers.join(", ")),
     ];
-    // The canary can start at any of the three alignments within Base64 text.
+    // Base64 encodes groups of 3 bytes, and the marker string can start at any position in a group.
+    // Add a search pattern for each of the three positions.
     for skipped in 0..3 {
         let aligned = &canary[skipped..];
         let aligned = &aligned[..aligned.len() / 3 * 3];
@@ -110,15 +117,16 @@ fn encodings(canary: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     encodings.into_iter().map(|(encoding, text)| (encoding, text.into_bytes())).collect()
 }
 
-/// Searches bytes for encoded canaries.
+/// Searches bytes for the test's marker strings (canaries), in plain text and in encodings such as
+/// hex and Base64.
 pub(super) struct Matcher {
     needles: Vec<(&'static str, &'static str, Vec<u8>)>,
-    /// Indexes into `needles`, the byte patterns to search for, grouped by the first two bytes of
-    /// each pattern.
+    /// Lookup table that speeds up the search. For each possible pair of bytes, it lists the
+    /// indexes of the patterns in `needles` that start with that pair.
     by_prefix: Vec<Vec<usize>>,
 }
 
-/// An occurrence of a canary in the searched bytes.
+/// One place in the searched bytes where a marker string (canary) was found.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Match {
     pub(super) canary: &'static str,
@@ -127,7 +135,8 @@ pub(super) struct Match {
 }
 
 impl Matcher {
-    /// Returns every occurrence of a canary in `bytes`.
+    /// Returns every place in `bytes` where one of the test's marker strings appears, in any
+    /// encoding.
     pub(super) fn find(&self, bytes: &[u8]) -> Vec<Match> {
         let mut found = Vec::new();
         for (offset, pair) in bytes.windows(2).enumerate() {
@@ -141,8 +150,8 @@ impl Matcher {
         found
     }
 
-    /// Returns the lines of `text` that contain a canary, each prefixed with the canary's name and
-    /// encoding.
+    /// Returns the lines of `text` that contain one of the test's marker strings. Each line is
+    /// prefixed with the marker's name and the encoding in which it was found.
     pub(super) fn matching_lines(&self, text: &[u8]) -> Vec<String> {
         let line = |found: Match| {
             let from = text[..found.offset]

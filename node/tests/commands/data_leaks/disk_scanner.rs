@@ -28,7 +28,7 @@ const MAX_ENTRY_BYTES: usize = 8 << 20;
 const SNAPSHOT_HEADER_BYTES: usize = 32;
 const SNAPSHOT_BLOCK_BYTES: usize = 65_560;
 
-/// The canaries found in a data directory.
+/// The test's marker strings (canaries) that were found in a node's data directory.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ScanResult {
     /// Names of the canaries (marker strings) that are readable on disk without any key.
@@ -51,7 +51,8 @@ pub(super) fn read_keys(dir: &Path) -> BTreeMap<u32, [u8; 32]> {
     keys.map(key).collect()
 }
 
-/// Scans all files of a data directory for canaries, using the storage keys in that directory.
+/// Searches all files of a node's data directory for the test's marker strings. Decrypts the files
+/// with the storage keys that are in the same directory.
 pub(super) fn scan(data_dir: &Path, matcher: &Matcher) -> ScanResult {
     let keys = read_keys(&data_dir.join("keys"));
     assert!(!keys.is_empty(), "no storage keys found in {}", data_dir.display());
@@ -65,7 +66,8 @@ pub(super) fn scan(data_dir: &Path, matcher: &Matcher) -> ScanResult {
         scanner.scan_plaintext(&path, &file);
         scanner.scan_encrypted(&path, &file);
     }
-    // Scan blob chunks last, because their keys are stored in the rows scanned above.
+    // Scan the chunk files of large messages and uploads last. Their encryption keys are stored in
+    // the other files, so the keys are known only now.
     for path in chunks {
         let Ok(file) = fs::read(&path) else { continue };
         scanner.scan_plaintext(&path, &file);
@@ -83,7 +85,8 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
 struct DiskScanner<'a> {
     keys: BTreeMap<u32, [u8; 32]>,
     matcher: &'a Matcher,
-    /// The blob encryption keys found so far, by blob name.
+    /// The encryption key of each blob (the content of a large message or file) that the scan has
+    /// found so far, by blob name.
     blob_keys: BTreeMap<[u8; 16], [u8; 32]>,
     result: ScanResult,
 }
@@ -101,7 +104,8 @@ impl DiskScanner<'_> {
             self.result.decrypted.insert(found.canary);
             self.result.locations.insert((found.canary, path.to_owned()));
         }
-        // Find blob references: a 16-byte name followed by a 32-byte key, both as MessagePack
+        // Collect the encryption keys of blobs (large messages and files) from the decrypted data.
+        // A blob is referenced by a 16-byte name followed by its 32-byte key. Both are MessagePack
         // binary values.
         for offset in 0..bytes.len().saturating_sub(51) {
             if bytes[offset..].starts_with(&[0xc4, 16])
@@ -113,13 +117,14 @@ impl DiskScanner<'_> {
         }
     }
 
-    /// Decrypts and scans everything in `file` that may be encrypted with one of the known keys.
+    /// Decrypts every part of `file` that may be encrypted with one of the node's storage keys, and
+    /// searches the result for the test's marker strings.
     fn scan_encrypted(&mut self, path: &Path, file: &[u8]) {
         if file.starts_with(b"HELIOSEA") {
             let key_id = u32::from_be_bytes(file[12..16].try_into().unwrap());
             let Some(key) = self.keys.get(&key_id).copied() else { return };
-            // Join the decrypted blocks before searching, because a marker string may start in one
-            // block and end in the next.
+            // Decrypt all blocks of the snapshot file and join them before searching. A marker
+            // string may start in one block and end in the next.
             let blocks = file[SNAPSHOT_HEADER_BYTES..].chunks(SNAPSHOT_BLOCK_BYTES);
             let blocks = blocks.flat_map(|block| match decrypt(&key, block, block.len()) {
                 Some(mut plaintext) => {
@@ -134,7 +139,8 @@ impl DiskScanner<'_> {
         let keys: Vec<(u32, [u8; 32])> =
             self.keys.iter().map(|(offset, key)| (*offset, *key)).collect();
         for (key_id, key) in keys {
-            // A log entry starts with its length, the key id and a checksum.
+            // Look for encrypted Raft log entries. Each entry starts with its length, the id of its
+            // encryption key, and a checksum.
             for offset in find_offsets(file, key_id.to_le_bytes()).filter(|offset| *offset >= 4) {
                 let length =
                     u32::from_le_bytes(file[offset - 4..offset].try_into().unwrap()) as usize;
@@ -145,7 +151,8 @@ impl DiskScanner<'_> {
                     self.scan_decrypted(path, &plaintext);
                 }
             }
-            // A page of rows or a single large row starts with the key id in big-endian order.
+            // Look for encrypted data of the state store. Each page of rows, and each large row
+            // that is stored alone, starts with the id of its encryption key in big-endian order.
             for offset in find_offsets(file, key_id.to_be_bytes()) {
                 if let Some(plaintext) = decrypt(&key, &file[offset + 4..], MAX_ROW_BYTES) {
                     self.scan_decrypted(path, &plaintext);
@@ -154,8 +161,9 @@ impl DiskScanner<'_> {
         }
     }
 
-    /// Decrypts and scans a blob chunk, which consists of a header, a checksum and data encrypted
-    /// with the blob's key.
+    /// Decrypts one chunk file of a blob (a large message or file), and searches it for the test's
+    /// marker strings. The file consists of a header, a checksum, and data that is encrypted with
+    /// the blob's own key.
     fn scan_blob_chunk(&mut self, path: &Path, file: &[u8]) {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = name.get(..32).and_then(|name| hex::decode(name).ok()).unwrap_or_default();
@@ -174,7 +182,8 @@ fn find_offsets(file: &[u8], bytes: [u8; 4]) -> impl Iterator<Item = usize> {
     found.map(|(offset, _)| offset).filter(move |offset| file[*offset..].starts_with(&bytes))
 }
 
-/// Decrypts up to `length` bytes as an encrypted body, without verifying the authentication tag.
+/// Decrypts up to `length` bytes of `ciphertext`, whose first 8 bytes are the counter for the
+/// nonce. Does not verify the AES-GCM authentication tag.
 fn decrypt(key: &[u8; 32], ciphertext: &[u8], length: usize) -> Option<Vec<u8>> {
     let (counter, body) = ciphertext[..ciphertext.len().min(length)].split_first_chunk::<8>()?;
     let mut nonce = [0; 12];
@@ -182,8 +191,8 @@ fn decrypt(key: &[u8; 32], ciphertext: &[u8], length: usize) -> Option<Vec<u8>> 
     Some(apply_keystream(key, nonce, body))
 }
 
-/// Decrypts `body` without authentication. AES-GCM XORs a keystream, so encrypting the ciphertext
-/// again yields the plaintext.
+/// Decrypts `body` without verifying its authentication tag. AES-GCM combines the data with a
+/// keystream by XOR, so this function decrypts by encrypting the ciphertext a second time.
 fn apply_keystream(key: &[u8; 32], nonce: [u8; 12], body: &[u8]) -> Vec<u8> {
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
     let (nonce, mut body) = (Nonce::assume_unique_for_key(nonce), body.to_vec());

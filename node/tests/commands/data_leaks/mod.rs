@@ -25,8 +25,8 @@ use crate::{
     telemetry::traces,
 };
 
-/// Settings for all nodes. Key rotation and log segments are short, so that old keys and segments
-/// are deleted during the test.
+/// Settings for all nodes of the test cluster. Storage keys rotate often and log segments are
+/// small, so that old keys and old segments are deleted during the test.
 const SETTINGS: [(&str, &str); 5] = [
     ("HELIOGRAPH_TRACES__SAMPLE_RATIO", "1.0"),
     ("HELIOGRAPH_LOG__LEVEL", "trace"),
@@ -36,7 +36,8 @@ const SETTINGS: [(&str, &str); 5] = [
     ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
 ];
 
-/// Scans a node's data directory for canaries while the process is paused.
+/// Pauses a node's process and searches its data directory for canaries (the unique marker strings
+/// in the test's client data).
 fn scan_node(node: &DevNode, matcher: &Matcher) -> ScanResult {
     support::signal(node.pid, Signal::STOP);
     let scan = disk_scanner::scan(Path::new(&node.data_dir), matcher);
@@ -147,7 +148,8 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         let lines = matcher.matching_lines(&text);
         assert!(lines.is_empty(), "{source}:\n{}", lines.join("\n"));
     }
-    // Verify the test itself: a canary planted in a log and in a data file must be found.
+    // Check that this test can detect a leak. Write a device's API key into a node's log and into a
+    // data file. The search must find the key in both places.
     let key = devices[0].key.as_bytes();
     let log = dir.path().join("node-1/log");
     let mut log = fs::OpenOptions::new().append(true).open(log).unwrap();

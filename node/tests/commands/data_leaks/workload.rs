@@ -1,4 +1,5 @@
-//! A workload that sends every kind of client request, with a canary in each field.
+//! Sends every kind of client request to the test cluster. Each field contains a unique marker
+//! string (canary), so that the test can detect where the data is stored or logged.
 
 use std::{
     io::{Read as _, Write as _},
@@ -30,7 +31,8 @@ pub(super) struct TestDevice {
 impl TestDevice {
     fn new(node: &DevNode, canaries: &mut Canaries, [id, public, key]: [&'static str; 3]) -> Self {
         let (id, client) = (canaries.add(id, Retention::Device), HttpClient::new(&node.url));
-        // A canary can serve as the public key, because any 32 bytes are a valid X25519 key.
+        // Use a marker string as the device's public key. This works because any 32 bytes are a
+        // valid X25519 key.
         let public = canaries.add(public, Retention::Device);
         let body = json!({"device_id": id, "public_key": STANDARD.encode(public)});
         let response = support::eventually(30, || {
@@ -44,7 +46,8 @@ impl TestDevice {
         Self { id, key: api_key, client, sent: Vec::new() }
     }
 
-    /// Retries a request until the response has the `expected` status, and returns the body.
+    /// Sends an HTTP request as this device, and repeats it until the response has the status code
+    /// `expected`. Returns the response body.
     fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
         support::eventually(60, || {
             let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -59,7 +62,8 @@ impl TestDevice {
         self.call(expected, "POST", path, body)
     }
 
-    /// Cancels the messages and files that no recipient will acknowledge.
+    /// Cancels the messages and files listed in `sent`. This device sent them, and no recipient
+    /// will acknowledge them.
     pub(super) fn cancel_sent(&self) {
         for (id, recipient) in &self.sent {
             let (id, recipient) = (percent_encode(id), percent_encode(recipient));
@@ -87,13 +91,17 @@ impl TestDevice {
     }
 }
 
-/// Percent-encodes a canary for use in a URL.
+/// Percent-encodes one of the test's marker strings for use in a URL. Only the letter `é` needs
+/// encoding.
 fn percent_encode(text: &str) -> String {
     text.replace('é', "%C3%A9")
 }
 
-/// Runs the whole workload and returns the devices, which still have pending messages. The sender
-/// is last, so that it can acknowledge the receipts caused by the others.
+/// Sends all of the test's client requests, and returns the three devices, which still have
+/// unacknowledged messages.
+///
+/// The sender, Alice, is last in the result. Acknowledgments by the other devices send her
+/// receipts, so she must acknowledge her messages last.
 pub(super) fn run_workload(
     nodes: &[DevNode],
     token: &str,
@@ -173,7 +181,8 @@ fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canar
         });
         alice.post(200, "/api/v1/files/chunk", &file);
     }
-    // A message with the same id as the upload gives its recipient access to the file.
+    // Give a recipient access to the uploaded file, by sending the recipient a message that has the
+    // same id as the upload.
     let reader = canaries.add("unregistered file recipient", Retention::Message);
     alice.post(202, "/api/v1/messages/send", &message_body(&reader, &id, "a film"));
     alice.sent.push((id, reader));
@@ -244,7 +253,8 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
     let (_, rotated) = client.post("/api/v1/auth/rotate", old, "").unwrap();
     canaries.insert("dora's next API key", Retention::Never, rotated["api_key"].as_str().unwrap());
 
-    // Dora registers a new phone, and an operator approves the takeover of her device id.
+    // Dora tries to register her device id with the key of a new phone, which is rejected. An
+    // operator then approves moving the id to the new key.
     let next = canaries.add("dora's next public key", Retention::Device);
     let (status, conflict) = register(&next, json!({}));
     assert_eq!(status, 409, "{conflict}");
@@ -256,7 +266,8 @@ fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
 /// Recovers a lost phone's device id with a recovery code, then links a tablet to the new phone.
 fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     let client = HttpClient::new(&node.url);
-    // Sends a request with a challenge signed by the key that is derived from `seed`.
+    // This closure fetches an authentication challenge for a device, signs it, and sends a request
+    // with the signature. The device's key pair is derived from `seed`.
     let signed_request = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
         let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
@@ -295,7 +306,8 @@ fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
     assert_eq!(signed_request(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
 }
 
-/// Sends several kinds of invalid requests, each with a canary in the invalid part.
+/// Sends several kinds of invalid requests. The invalid part of each request contains a marker
+/// string, to detect whether a node logs or stores rejected input.
 fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
     let mut canary = |name| canaries.add(name, Retention::Never);
     let send = "/api/v1/messages/send";

@@ -107,7 +107,8 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     );
     fs::rename(&moved, &contact).unwrap();
 
-    // Every `receive` returns "two" and "one" (in Base64) until the messages are acknowledged.
+    // `receive` must return the same two messages each time, until `--ack` acknowledges them. Their
+    // contents are "two" and "one" in Base64.
     assert_eq!(node.receive(&[])[0]["sealed"], true);
     assert_eq!(contents(&node.receive(&[])), ["dHdv", "b25l"]);
     assert_eq!(contents(&node.receive(&["--ack"])), ["dHdv", "b25l"]);
@@ -119,7 +120,8 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     fs::write(&key_file, forged).unwrap();
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
 
-    // Stay idle for longer than the leader lease of 1 second.
+    // Send no requests for longer than the Raft leader lease, which lasts 1 second. The node must
+    // still serve reads afterward.
     support::idle(std::time::Duration::from_millis(1_500));
     assert_eq!(contents(&node.receive(&[])), [""; 0], "an idle node should still serve reads");
 
@@ -175,7 +177,7 @@ fn plain_and_encrypted_files_round_trip() {
     };
     assert_eq!(node.receive(&[]).len(), 0, "bob's mailbox should be empty after registration");
     let sent = support::eventually(30, || {
-        // Retry until the cluster has enabled file transfers.
+        // Sending a file fails until the new cluster has enabled file transfers, so retry.
         let sent =
             run("file send", "alice", &["--unencrypted", "--to", "bob", from.to_str().unwrap()]);
         if sent.status.success() { Ok(sent) } else { Err(sent) }

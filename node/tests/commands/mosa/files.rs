@@ -15,7 +15,8 @@ const MAX_GROWTH_KIB: u64 = 32 << 10;
 /// so the test detects a node that buffers the whole file.
 const MAX_DOWNLOAD_GROWTH_KIB: u64 = 16 << 10;
 
-/// Returns the content of a chunk. Every line is unique within the file.
+/// Returns the content of the test file's chunk with this index. Each line of text appears only
+/// once in the whole file.
 fn chunk_content(index: usize) -> String {
     let mut text = String::with_capacity(CHUNK_BYTES + 32);
     for line in 0.. {
@@ -82,7 +83,8 @@ fn large_upload_survives_node_kill_with_bounded_memory() {
             other => Err(other),
         }
     };
-    // Measure the baseline after the first chunks. Later chunks should reuse the same memory.
+    // Upload the first chunks of the file, and then record each node's memory use for later
+    // comparison. The remaining chunks should reuse the memory that the first chunks allocated.
     let half = total_chunks / 2;
     for index in 0..4 {
         support::eventually(60, || send(index % 3, index));

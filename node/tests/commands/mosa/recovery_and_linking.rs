@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use crate::support::{self, TestProcess, utf8};
 
-/// A single node, and the directory that holds the devices' key files.
+/// A running single-node cluster for these tests, and the temporary directory that holds the key
+/// files of the test devices.
 struct Gateway {
     _node: TestProcess,
     dir: TempDir,
@@ -29,7 +30,8 @@ impl Gateway {
             dir,
             url: format!("http://127.0.0.1:{port}"),
         };
-        // Retry until the cluster has formed and enabled contact policies.
+        // Wait until the node is fully usable, by retrying a command that sets a contact policy.
+        // The command fails until the cluster has formed and has enabled that feature.
         support::eventually(60, || {
             let output = gateway.run("alice", "old", &["contact", "policy"], &["everyone"]);
             if output.status.success() { Ok(()) } else { Err(output) }
@@ -101,7 +103,8 @@ fn linked_device_receives_copies_until_unlinked() {
     assert_eq!(next()["device_id"], "tablet");
     assert!(link_offer.wait().unwrap().success());
 
-    // Bob encrypts only for Alice's phone, whose contact file is in the same directory as his key.
+    // Bob encrypts his message only for Alice's phone, whose public key he reads from the contact
+    // file next to his own key. The linked tablet must still receive a copy that it can read.
     gateway.run_json("bob", "bob", &["receive"], &[]);
     gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
     let copy = support::eventually(20, || {

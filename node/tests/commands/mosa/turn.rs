@@ -61,7 +61,8 @@ fn status_issues_working_turn_credentials_to_devices_only() {
         status["capabilities"]["ice_servers"].as_array().unwrap().clone()
     };
     assert_eq!(servers("").len(), 1, "only authenticated devices should get TURN servers");
-    // Retry until the cluster can issue pseudonymous TURN user names.
+    // Retry until the gateway status contains TURN credentials. A new cluster needs a moment before
+    // it can issue TURN user names that hide the device id.
     let ice_server = support::eventually(20, || {
         servers(&key).pop().filter(|ice_server| !ice_server["username"].is_null()).ok_or(())
     });

@@ -50,7 +50,8 @@ fn record_survives_kill_of_accepting_node() {
     assert_eq!(replied.0, Some(0), "{replied:?}");
     let page = support::HttpClient::new(&nodes[1].url);
     let page = support::eventually(10, || match page.get(&format!("/mosaic/{record}"), "") {
-        // Replies are indexed asynchronously, so the reply appears on the page after a short delay.
+        // Retry until the web page of the post shows the reply. The server indexes replies in the
+        // background, so a reply appears after a short delay.
         Some((200, page)) if page.to_string().contains("so are we") => Ok(page),
         other => Err(other),
     });
@@ -219,7 +220,8 @@ fn subscribers_receive_each_record_once_despite_node_kill() {
         let mut node = 0;
         for seq in 1..=RECORDS {
             if seq == RECORDS / 3 {
-                // Killing the node forces a failover of the groups that it leads.
+                // Kill one node while records are being published. The Raft groups that it leads
+                // must elect new leaders.
                 support::kill(nodes[0].pid);
             }
             let draft = RecordDraft {

@@ -78,8 +78,8 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     ];
     let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
     dev.wait_until_ready();
-    // Wait until the cluster has enabled all features. Mosaic data that is stored earlier never
-    // expires.
+    // Wait until the new cluster has enabled all optional features. Mosaic data that is stored
+    // before that point would never expire.
     eventually(TIMEOUT_SECONDS, || {
         let output = run(dir, "cluster status --output json");
         let status: Value = serde_json::from_str(&output).unwrap_or_default();

@@ -66,7 +66,7 @@ impl Fixture {
         self.nodes[index].get(&format!("/api/v1/messages/receive/{device}"), key).unwrap()
     }
 
-    /// Returns Bob's pending messages from Alice, in delivery order.
+    /// Returns the unacknowledged messages from Alice in Bob's mailbox, in delivery order.
     fn messages_from_alice(&self) -> Vec<Value> {
         let (_, pending) = self.pending(1, "bob", &self.bob);
         let messages = pending.as_array().unwrap().iter();
@@ -224,8 +224,9 @@ fn replay_registration(fixture: &Fixture) {
         )
     });
 
-    // A malicious gateway relays this gateway's challenge, and the device signs it with the
-    // malicious gateway's name.
+    // Simulate a malicious server that fetches an authentication challenge from this server and
+    // passes it to the device. The device's signature then includes the malicious server's name, so
+    // this server must reject the signature.
     let issued = challenge(2);
     let (gateway_name, rest) = issued["text"].as_str().unwrap().split_once('\n').unwrap();
     let for_other_gateway = signed(&format!("relay.example.net\n{rest}"), &issued);
@@ -266,8 +267,9 @@ fn register_with_victim_public_key(fixture: &Fixture) {
     assert_eq!(fixture.pending(2, "carol", carol.expose()).0, 200);
 }
 
-/// Attack: registers an id before its owner, blocks Alice, and sets the attacker's push endpoint.
-/// The owner's signed registration must clear these settings.
+/// Attack: registers a device id before its real owner does, and changes the device's settings. The
+/// attacker blocks messages from Alice and redirects push notifications. When the owner later
+/// registers with a signature, these settings must be cleared.
 fn poison_squatted_id(fixture: &Fixture) {
     let key = DeviceKey::from_secret(&[9; 32]);
     let dave_registration =
@@ -304,8 +306,8 @@ fn poison_squatted_id(fixture: &Fixture) {
     assert_eq!(endpoint(dave.expose()), Value::Null);
     assert_eq!(fixture.send(1, &fixture.alice, ["dave", "after", "AAAA"]).0, 202);
 
-    // A signed registration keeps the device's earlier settings if it includes the API key with
-    // which those settings were made.
+    // A legitimate owner must not lose its settings. If a signed registration includes the API key
+    // that was used to change the device's settings, those settings are kept.
     let fred_registration =
         json!({"device_id": "fred", "public_key": STANDARD.encode(key.public_key())});
     let (_, own_key) =
@@ -320,8 +322,8 @@ fn poison_squatted_id(fixture: &Fixture) {
     assert_eq!(fixture.send(1, &fixture.alice, ["fred", "still", "AAAA"]).0, 403);
 }
 
-/// Attack: keeps using a stolen API key on nodes that have cached it, after newer keys have evicted
-/// it.
+/// Attack: keeps using a stolen API key after the device has obtained 8 newer keys, which makes the
+/// stolen key invalid. Nodes that have cached the stolen key must reject it too.
 fn use_evicted_api_key(fixture: &Fixture) {
     let stolen = fixture.nodes[0].register("erin");
     (0..3).for_each(|index| assert_eq!(fixture.pending(index, "erin", &stolen).0, 200));
@@ -360,7 +362,8 @@ fn send_partial_bodies(fixture: &Fixture) {
     }
 }
 
-/// Attack: uses the message ids that Alice will use, to block her message and all later ones.
+/// Attack: sends Bob a message with the id that Alice will use next. The goal is that Alice's
+/// message is dropped as a duplicate, or that her later messages are blocked.
 fn squat_message_ids(fixture: &Fixture) {
     let squatter = fixture.nodes[0].register("squatter");
     assert_eq!(fixture.send(0, &squatter, ["bob", "next", "AAAA"]).0, 202);
@@ -432,14 +435,16 @@ fn send_unsolicited_calls(fixture: &Fixture) {
         let (attacker, mut attacker_events) =
             fixture.client(0, &attacker).connect(AckMode::Explicit).await.unwrap();
 
-        // Repeat the call frame until Alice's node knows which node Bob is connected to.
+        // Alice sends a video call frame to Bob repeatedly until one arrives. Frames are dropped
+        // until her node has learned which node Bob is connected to.
         send_call_frame(&alice, &id("bob"), "hello").await;
         while timeout(Duration::from_millis(100), next_call_frame(&mut bob_events)).await.is_err() {
             send_call_frame(&alice, &id("bob"), "hello").await;
         }
         send_call_frame(&attacker, &id("bob"), "it is me").await;
-        // A node processes a connection's frames in order. The response to this message therefore
-        // proves that the node has processed the attacker's earlier call frame.
+        // Send an ordinary message after the attacker's video call frame, and wait for the
+        // response. A node processes each connection's frames in order, so the response proves that
+        // the call frame has been processed.
         let rejected = attacker.send(&OutgoingMessage::new(id("bob"), "x")).await.unwrap_err();
         assert!(rejected.to_string().contains("not_accepted"), "{rejected}");
         send_call_frame(&alice, &id("bob"), "goodbye").await;
@@ -451,8 +456,9 @@ fn send_unsolicited_calls(fixture: &Fixture) {
             assert_eq!(data, "hello");
         }
 
-        // Both `scout` and `friend` are offline. Only `friend` approves the caller, so only that
-        // call may report the recipient as unavailable.
+        // The attacker calls two offline devices, `scout` and `friend`. Only `friend` has approved
+        // the attacker as a contact. The attacker must therefore get an "unavailable" notice for
+        // `friend`, but none for `scout`.
         send_call_frame(&attacker, &id("scout"), "are you there?").await;
         attacker.send(&OutgoingMessage::new(id("scout"), "x")).await.unwrap();
         fixture.client(1, &friend).set_contact(&id("stranger"), approved).await.unwrap();
@@ -466,7 +472,8 @@ async fn send_call_frame(from: &MessageSender, to: &DeviceId, data: &str) {
     from.send_ephemeral(EphemeralKind::Video, to, fields).await.unwrap();
 }
 
-/// Returns the `data` field of the next ephemeral frame.
+/// Waits for the next video or audio call frame (a frame that the relay forwards without storing
+/// it), and returns its `data` field.
 async fn next_call_frame(events: &mut EventStream) -> Value {
     loop {
         match events.next().await.expect("the connection should stay open") {

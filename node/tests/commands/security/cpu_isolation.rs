@@ -82,8 +82,9 @@ impl SingleThreadNode {
         metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
     }
 
-    /// Starts an attack on `frontend`, and checks that MOSA requests stay fast. The attack's tasks
-    /// keep running after the `attack` future has completed.
+    /// Runs `attack` against the protocol server named `frontend`, and checks that requests to the
+    /// MOSA messaging API stay fast. The `attack` future only starts the attack: the tasks that it
+    /// spawns keep running after it completes.
     fn assert_survives(&self, frontend: &str, attack: impl Future<Output = ()>) {
         let idle = Self::start();
         let runtime = Runtime::new().unwrap();
@@ -111,13 +112,15 @@ fn tiny_tags(first: u16, count: u16) -> Vec<u8> {
     (first..first + count).flat_map(|kind| [[4, 0], kind.to_le_bytes()]).flatten().collect()
 }
 
-/// Stores author-only records, then repeats expensive queries for them on many streams.
+/// Attack: stores Mosaic records that only their author may read. Then repeatedly sends queries
+/// that are expensive to evaluate against those records, on many streams at once.
 async fn flood_with_queries(address: SocketAddr, server: PublicKey) {
     let author = SecretKey::new(&[1; 32]);
     let connection = Arc::new(MosaicConnection::connect(address, server, None).await.unwrap());
     for nonce in 0..126 {
-        // Try records with 4,000, 64 and 0 tags. The node rejects records with 4,000 tags. Its rate
-        // limit allows only a few records with 64 tags, which is the maximum.
+        // Submit Mosaic records with 4,000 tags, then with 64 tags, and then with none. The node
+        // rejects the first kind, because a record may have at most 64 tags. The node's rate limit
+        // allows only a few records of the second kind.
         let (tags, payload) = match nonce {
             0..63 => (4_000, 0),
             63..69 => (64, 15_000),
@@ -157,8 +160,8 @@ async fn flood_with_hellos(address: &str) {
     (0..2_000).for_each(|_| MosaicMessage::Hello(0, Vec::new()).encode(&mut hellos));
     let hellos = tungstenite::Message::Binary(hellos.freeze());
     let mut sockets = Vec::new();
-    // The node needs little time for each poll of one connection, so the attack needs many
-    // connections to delay other tasks.
+    // Open many connections. The node spends little CPU time on one connection before it switches
+    // to another task, so a few connections would not delay other clients.
     for _ in 0..10 * CONNECTIONS {
         let uri = format!("ws://{address}/").parse().unwrap();
         let request = tungstenite::ClientRequestBuilder::new(uri).with_sub_protocol("mosaic2025");

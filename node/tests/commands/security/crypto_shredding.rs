@@ -106,7 +106,7 @@ impl SingleNode {
     }
 }
 
-/// Returns a message body that contains the canary and `number`.
+/// Returns a test message body that consists of the marker string `CANARY` and `number`.
 fn message_body(number: usize) -> String {
     format!("{CANARY} {number};")
 }
@@ -127,9 +127,11 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Returns `true` if any file under `dir` contains the canary as plain text or Base64.
+/// Returns `true` if any file under `dir` contains the marker string `CANARY` unencrypted, as plain
+/// text or in Base64.
 fn contains_plaintext(dir: &Path) -> bool {
-    // These are parts of the canary in each of the three Base64 alignments.
+    // Base64 encodes groups of 3 bytes, so the marker string has three different encodings,
+    // depending on where it starts. These strings are parts of those three encodings.
     let base64 = ["MGYxZTJkM2Mtb25s", "MWUyZDNjLW9ubHkt", "ZjFlMmQzYy1vbmx5"];
     file_names(dir).into_iter().any(|name| {
         let path = dir.join(name);
@@ -149,15 +151,17 @@ fn contains(bytes: &[u8], needle: &str) -> bool {
 /// An attacker's copy of a node's data directory.
 struct DiskCopy {
     data_dir: PathBuf,
-    /// The keys of all rows in the state store. Row keys are not encrypted.
+    /// The lookup keys of all rows in the node's state store. An attacker can read them, because
+    /// only the values of rows are encrypted.
     row_keys: Vec<Bytes>,
 }
 
 impl DiskCopy {
-    /// Counts the log entries, rows and snapshots in which `needle` is readable with the keys in
-    /// `keys`.
+    /// Decrypts the copied data with the storage keys in the directory `keys`, and searches it for
+    /// the text `needle`. Returns how many log entries, rows and snapshots contain the text.
     ///
-    /// Works on a temporary copy, because opening a store may repair and so modify it.
+    /// Works on a temporary copy of the data, because opening a store may repair it and thereby
+    /// change its files.
     fn count_readable(&mut self, needle: &str, keys: &Path) -> [usize; 3] {
         let scratch = tempfile::tempdir().unwrap();
         let (dir, key_dir) = (scratch.path().join("data"), scratch.path().join("some-keys"));
@@ -217,8 +221,8 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     let old_keys = stolen.join("keys");
     let old_key_files = [file_names(&old_keys), node.key_files()].concat();
 
-    // Wait until the old keys are destroyed, and check that no plaintext reaches the disk in the
-    // meantime.
+    // Wait until key rotation has destroyed the storage keys that the attacker copied. Meanwhile,
+    // check that the node never writes a message to disk unencrypted.
     support::eventually(120, || {
         assert!(!contains_plaintext(&node.data_dir()), "a message body is stored unencrypted");
         let remaining = node.key_files();
@@ -246,8 +250,8 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
         [0; 3],
         "the remaining keys should not decrypt any message in the old copy"
     );
-    // The storage keys that remain after rotation must not decrypt any acknowledged message. Only
-    // the unacknowledged message may have been re-encrypted with them.
+    // Check the node's current disk too. Its current storage keys must not decrypt any acknowledged
+    // message. They must decrypt only Carol's message, which is still unacknowledged.
     let mut live = DiskCopy { data_dir: live, row_keys: Vec::new() };
     for number in 0..5 {
         assert_eq!(

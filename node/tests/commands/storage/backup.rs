@@ -37,8 +37,8 @@ impl Devices {
     }
 }
 
-/// Returns the Base64 content for a message id. If the id ends in 0, the content is large enough to
-/// be stored as a blob.
+/// Returns the Base64 content of the test message with this id. If the id ends in `0`, the content
+/// is so large that it is stored outside the Raft log.
 fn content(id: &str) -> String {
     if id.ends_with('0') { "aGVsbG8h".repeat(12_000) } else { "aGVsbG8=".to_owned() }
 }
@@ -153,7 +153,8 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     let devices = Devices::register(&node);
     let bob = &devices.recipients[0].1;
 
-    // The backup must handle pending messages, acknowledged messages and concurrent sends.
+    // Take the backup while a thread keeps sending messages. At that moment, some messages are
+    // already acknowledged and others are still waiting in their mailboxes.
     let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let sender = spawn_sender(&nodes[0].url, &devices.alice, &stop, &count);
     eventually(120, || match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
@@ -210,7 +211,8 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         // The restored cluster delivers a message again if the message was acknowledged only after
         // the backup was taken.
         assert!(found.contains(&acknowledged_after));
-        // New messages get sequence numbers that the old cluster never used.
+        // A message that is sent to the restored cluster must get a sequence number that the
+        // original cluster never used.
         eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
         let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
         assert_eq!(id, "new");
@@ -272,7 +274,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
     let rejected = store.run("somebody", &with_keys);
     assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
-    // Message `m10` is large enough to be stored as a blob, so this also tests backing up blobs.
+    // Take a backup after each of three messages. Message `m10` is so large that its content is
+    // stored outside the Raft log, so this also tests the backup of such content.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
         eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
         let output = store.run("S3RVER", &with_keys);

@@ -86,8 +86,9 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     wait_for_chunks(&nodes[0], 4);
     wait_for_status(dir.path(), ": healthy, ");
 
-    // Delete every copy of both messages and of the file's second chunk. Pause the nodes so that
-    // they cannot repair in between.
+    // On all nodes, delete the stored content of both large messages and the second chunk of the
+    // uploaded file. Pause the nodes meanwhile, so that no node can repair its copy from another
+    // node.
     nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::STOP));
     for chunk in nodes.iter().flat_map(chunk_files) {
         if fs::metadata(&chunk).unwrap().len() < 1 << 20 {
@@ -130,8 +131,9 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     accept_loss_and_restore(dir.path(), dev, &http, &bob);
 }
 
-/// Checks that backups fail until the operator declares the missing blobs permanently lost. Then
-/// checks that Bob still sees his message as lost after a restore.
+/// Checks that backups fail while message content is missing, until the operator runs
+/// `heliograph cluster accept-blob-loss`. Then restores a new backup, and checks that Bob is still
+/// told that his message's content is lost.
 fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
     let backup_paths =
         |name: &str| ["", "-keys"].map(|suffix| format!("{}/{name}{suffix}", dir.display()));
@@ -152,7 +154,8 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     assert!(succeeded.status.success(), "{succeeded:?}");
     drop(dev);
 
-    // A cluster that is restored from the backup still reports the lost content to the recipient.
+    // Restore a new cluster from the backup. The new cluster must still tell Bob that his message's
+    // content is lost.
     let restored = tempfile::tempdir().unwrap();
     support::init_tls(restored.path());
     let address = format!("127.0.0.1:{}", support::free_port());

@@ -90,9 +90,9 @@ fn verify_detects_corruption_without_modifying_data() {
     let finding = &corrupt["damage"][0];
     assert_eq!(finding["path"], "log/0000000000000001.log", "{corrupt}");
     assert!(finding["offset"].as_u64().unwrap() > 0);
-    // The report must name at least the shard that stores the corrupted message. Whether it names
-    // other Raft groups depends on timing: a group is unaffected if none of its log records are
-    // missing.
+    // The `verify` report must list at least one shard as affected, because the corrupted message
+    // belongs to a shard. Other Raft groups are listed only if they also lost log records, which
+    // depends on timing.
     let mut groups =
         finding["groups"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
     assert!(groups.any(|name| name.starts_with("shard ")), "{finding}");

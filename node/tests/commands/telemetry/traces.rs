@@ -72,8 +72,9 @@ fn message_produces_one_trace_across_all_nodes() {
     let (_, response) = clients[1].get("/api/v1/messages/receive/bob", &bob).unwrap();
     assert!(response.to_string().contains("c2VhbGVk"), "{response}");
 
-    // `traces` holds the span names and nodes of each trace. `spans` holds every span by id, to
-    // check the parent links.
+    // Collect the exported OpenTelemetry spans in two maps. `traces` maps each trace id to the name
+    // and node of each of its spans. `spans` maps each span id to its span, so that the test can
+    // check each span's parent.
     let mut traces = BTreeMap::<_, BTreeSet<(String, String)>>::new();
     let mut spans = BTreeMap::new();
     let complete = eventually(20, || {

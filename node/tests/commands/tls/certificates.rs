@@ -11,8 +11,8 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let mut nodes = tls_cluster::start(dir.path(), 2);
     for node in &nodes {
         node.wait_until_ready();
-        // The range includes 2.0, because exactly 2 days remain during the second in which the
-        // certificates were issued.
+        // The certificates are valid for 2 days. The expected range includes 2.0, because the check
+        // may run in the same second in which they were issued.
         assert!((1.0..=2.0).contains(&node.days_left("peer")));
         assert!((1.0..=2.0).contains(&node.days_left("client")));
         assert!(node.days_left("ca") > 3_000.0);
@@ -31,7 +31,9 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     };
     let connects_before = connects(&nodes);
 
-    // Add the new CAs, issue certificates from them, then retire the old CAs.
+    // Rotate the certificate authorities (CAs) in three steps: add new CAs, issue new certificates
+    // from the new CAs, and remove the old CAs. The nodes reload their certificates after each
+    // step.
     for step in ["--rotate-ca", "--renew", "--retire-old-ca"] {
         init_tls(dir.path(), &[step]);
         for node in &nodes {
@@ -44,7 +46,8 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     }
     assert_eq!(connects(&nodes), connects_before, "no peer connection should have been reopened");
 
-    // A restarted node, which trusts only the new CAs, can rejoin the cluster.
+    // Restart one node, so that it must open new connections while it trusts only the new
+    // certificate authorities. The node must rejoin the cluster.
     nodes[2].kill();
     nodes[2].restart();
     nodes[2].wait_until_ready();
