@@ -315,7 +315,10 @@ mod tests {
 
     #[test]
     fn debug_output_omits_private_key() {
-        assert_eq!(format!("{:?}", certificate(&["a.org"])), "Issued { names: [\"a.org\"], .. }");
+        assert_eq!(
+            format!("{:?}", certificate(&["a.org"])),
+            "CertificateRow { names: [\"a.org\"], .. }"
+        );
     }
 
     #[test]

@@ -88,7 +88,7 @@ mod tests {
         for text in invalid {
             assert_eq!(text.parse::<NodeNum>(), Err(ParseNodeNumError), "{text}");
         }
-        assert_eq!(format!("{:?}", NodeNum(7)), "NodeNumber(…)");
+        assert_eq!(format!("{:?}", NodeNum(7)), "NodeNum(…)");
     }
 
     #[test]

@@ -150,7 +150,7 @@ mod tests {
         }));
         assert_eq!(status.target_node_id, outbound.target_node_id);
         let debug = format!("{outbound:?} {inbound:?} {status:?}");
-        assert_eq!(debug, "Outbound(…) Inbound(…) Status(0)");
+        assert_eq!(debug, "OutboundText(…) InboundText(…) TextStatus(0)");
     }
 
     #[test]

@@ -189,7 +189,7 @@ mod tests {
         assert_ne!(client("2001:db8:1:2::1"), client("2001:db8:2:2::1"));
         assert_eq!(client("::ffff:192.0.2.1"), client("192.0.2.1"));
         assert_ne!(client("192.0.2.1"), client("192.0.2.2"));
-        assert_eq!(format!("{:?}", client("192.0.2.1")), "Source(…)");
+        assert_eq!(format!("{:?}", client("192.0.2.1")), "ClientAddr(…)");
     }
 
     #[test]
