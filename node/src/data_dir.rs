@@ -14,7 +14,8 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// Version of the directory layout. Any other version is rejected.
+/// The version of the data directory's layout. A node refuses to open a directory with any other
+/// version.
 const FORMAT_VERSION: u32 = 1;
 /// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
@@ -23,7 +24,8 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const INITIAL_INCARNATION: u32 = 1;
 /// Default subdirectory for the storage keys.
 pub(crate) const KEYS_DIR: &str = "keys";
-/// Marker file that exists while a restore is in progress.
+/// The name of a file that exists in the data directory only while a backup is being restored into
+/// it.
 const RESTORE_MARKER_FILE: &str = "restoring";
 /// Name of the file that records which node and cluster own the directory.
 const IDENTITY_FILE: &str = "identity.json";
@@ -32,21 +34,22 @@ const IDENTITY_FILE: &str = "identity.json";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum DataDirError {
-    /// Another process holds the directory's lock.
+    /// Another process has locked the data directory.
     #[error(
         "the data directory {0} is in use by another process; stop that process, or set \
          `node.data-dir` to a different directory"
     )]
     Locked(PathBuf),
-    /// A file or directory cannot be read or written.
+    /// A file or subdirectory of the node's data directory cannot be read or written.
     #[error("cannot access the data directory {path}")]
     Io {
         /// The path that could not be accessed.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The I/O error that occurred while accessing the data directory.
         source: io::Error,
     },
-    /// The identity file cannot be parsed.
+    /// `identity.json`, which records the node and cluster that own the data directory, cannot be
+    /// parsed.
     #[error(
         "{path} is corrupt; restore it from a backup, or rejoin this node with an empty data \
          directory"
@@ -54,19 +57,19 @@ pub(crate) enum DataDirError {
     CorruptIdentity {
         /// The path of the identity file.
         path: PathBuf,
-        /// The JSON parse error.
+        /// The error from parsing `identity.json`.
         source: serde_json::Error,
     },
-    /// The directory has no identity file.
+    /// The directory is not a node's data directory, because it has no `identity.json`.
     #[error("{0} is not the data directory of a node")]
     Uninitialized(PathBuf),
-    /// A restore was interrupted.
+    /// Restoring a backup into this data directory was interrupted, so the data is incomplete.
     #[error(
         "a restore into {0} was interrupted; empty this directory and `storage.key-dir` (if \
          set), then restore again"
     )]
     RestoreIncomplete(PathBuf),
-    /// The target directory of a restore already contains data.
+    /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
         "the data directory {0} already contains a node's data; restore into an empty directory"
     )]
@@ -77,22 +80,22 @@ pub(crate) enum DataDirError {
          check `node.id`, `cluster.id` and `node.data-dir`"
     )]
     OwnerMismatch {
-        /// The path of the data directory.
+        /// The path of the data directory that belongs to another node or cluster.
         path: PathBuf,
-        /// The owner recorded in the directory.
+        /// The node and cluster that own the data directory, according to its `identity.json`.
         found: DataDirOwner,
-        /// The owner according to the configuration.
+        /// The node and cluster that should own the data directory, according to the configuration.
         expected: DataDirOwner,
     },
-    /// The directory has an unsupported layout version.
+    /// The data directory has a layout version that this release does not support.
     #[error(
         "the data directory {path} has format {found}, but this version of heliograph supports \
          only format {FORMAT_VERSION}; use the version that created it"
     )]
     UnsupportedFormat {
-        /// The path of the data directory.
+        /// The path of the data directory that has the unsupported layout version.
         path: PathBuf,
-        /// The layout version found in the directory.
+        /// The unsupported layout version that the data directory has.
         found: u32,
     },
 }
@@ -119,23 +122,24 @@ struct IdentityFile {
     format: u32,
     cluster_id: String,
     node: u16,
-    /// A counter that distinguishes this node's current disk from its earlier disks.
+    /// A version number of this node's disk, which lets other nodes distinguish the current disk
+    /// from the node's earlier disks.
     incarnation: u32,
 }
 
-/// The `format` field of the identity file. Parsed first, to distinguish a newer layout from
-/// corruption.
+/// Only the `format` field of `identity.json`. It is parsed before the other fields, so that a file
+/// from a newer release is not reported as corrupt.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
 }
 
-/// An open, locked data directory.
+/// A node's data directory, which this process has opened and locked.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
     incarnation: u32,
-    /// Holds the directory lock until dropped.
+    /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
 }
 
@@ -160,12 +164,13 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), incarnation, _lock: lock })
     }
 
-    /// Returns `true` if the directory has an identity file.
+    /// Returns `true` if `path` is already a node's data directory, which means that it contains
+    /// `identity.json`.
     pub(crate) fn is_initialized(path: &Path) -> bool {
         path.join(IDENTITY_FILE).exists()
     }
 
-    /// Opens and locks an initialized directory, and also returns its owner.
+    /// Opens and locks an existing data directory. Also returns the node and cluster that own it.
     ///
     /// # Errors
     /// Fails if the directory is locked, uninitialized or inaccessible.
@@ -194,7 +199,8 @@ impl DataDir {
         fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
     }
 
-    /// Removes the restore marker.
+    /// Marks the restore of a backup as complete, by removing the marker file that prevents the
+    /// node from starting.
     ///
     /// # Errors
     /// Fails if the marker cannot be removed. The restore then counts as incomplete.
@@ -204,13 +210,13 @@ impl DataDir {
         result.map_err(io_error(&path))
     }
 
-    /// Returns the counter that distinguishes this node's current disk from its earlier disks.
-    /// Other nodes reject this node if it presents an older value.
+    /// Returns the version number of this node's disk, which distinguishes it from the node's
+    /// earlier disks. Other nodes reject this node if it presents an older number.
     pub(crate) fn incarnation(&self) -> u32 {
         self.incarnation
     }
 
-    /// Returns the directory of the segment log.
+    /// Returns the directory that holds the files of the Raft log.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.path.join("log")
     }
@@ -267,7 +273,8 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
 }
 
-/// Checks that `dir` has a readable identity file.
+/// Checks that the data directory `dir` has a valid `identity.json`, the file that records which
+/// node owns it.
 pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY_FILE);
     match read_identity(dir)? {

@@ -11,31 +11,35 @@ use std::{fmt, process::ExitCode};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ExitReason {
-    /// An unexpected error occurred.
+    /// The command failed with an error that has no more specific exit code.
     Unexpected = 1,
-    /// The configuration, a certificate or an argument is invalid. A restart does not help.
+    /// The configuration, a certificate or a command-line argument is invalid. Restarting the
+    /// process does not fix this error.
     Configuration = 3,
     /// The data directory is in use, belongs to another node, or cannot be written.
     DataDirectory = 4,
     /// A listen address is in use or not available.
     AddressInUse = 5,
-    /// The cluster rejected this node, or did not become ready in time.
+    /// The cluster refused to accept this node, or the cluster did not become ready before a
+    /// timeout.
     Cluster = 6,
-    /// A disk, shard or client listener failed while serving. A restart may fix the failure.
+    /// A disk, a shard or the client listener failed while the node was running. Restarting the
+    /// node may fix the failure.
     RuntimeFailure = 7,
-    /// A server rejected a client command's request or was unreachable.
+    /// The command sent a request to a server, and the server rejected it or was unreachable.
     Remote = 8,
     /// `verify` found corrupt data.
     Corruption = 9,
-    /// The cluster serves requests, but is not healthy.
+    /// The cluster's status is degraded: it serves requests, but is not fully healthy.
     Degraded = 10,
     /// At least one Raft group has no leader or no quorum.
     Unavailable = 11,
-    /// A second signal aborted the graceful shutdown.
+    /// The process received a second shutdown signal, and exited without finishing its graceful
+    /// shutdown.
     Interrupted = 130,
 }
 
-/// A fatal error with its exit code.
+/// An error that ends the process, together with the exit code to use.
 #[derive(Debug)]
 pub(crate) struct ExitError {
     reason: ExitReason,
@@ -44,7 +48,7 @@ pub(crate) struct ExitError {
 }
 
 impl ExitError {
-    /// Creates a fatal error that exits with the code of `reason`.
+    /// Creates an error that ends the process with the exit code that belongs to `reason`.
     pub(crate) fn new(reason: ExitReason, error: impl Into<anyhow::Error>) -> Self {
         Self { reason, error: error.into(), is_logged: false }
     }
@@ -103,7 +107,8 @@ impl From<anyhow::Error> for ExitError {
 
 /// Extension trait that attaches an [`ExitReason`] to any error.
 pub(crate) trait OrExit<T> {
-    /// Converts the error into an [`ExitError`] with the given reason.
+    /// Converts the error of a `Result` into an [`ExitError`], whose exit code is determined by
+    /// `reason`.
     fn or_exit(self, reason: ExitReason) -> Result<T, ExitError>;
 }
 

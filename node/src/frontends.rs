@@ -32,10 +32,10 @@ use crate::{
 /// need larger buckets.
 pub(crate) const LONG_DURATION_HISTOGRAMS: &[&str] = mesh::LONG_DURATION_HISTOGRAMS;
 
-/// Builds all frontends that the configuration enables.
+/// Builds all frontends (the servers for the individual protocols) that the configuration enables.
 ///
-/// `recorder` serves the metrics, `acme` obtains certificates, and `security` returns the TLS
-/// settings for client listeners.
+/// `recorder` provides the metrics. `acme` obtains TLS certificates. `security` returns the TLS
+/// settings for the ports that clients connect to.
 pub(crate) fn build(
     config: &Config,
     recorder: PrometheusHandle,
@@ -181,7 +181,8 @@ fn push_contact(config: &Config) -> Option<String> {
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
 }
 
-/// Loads the settings of an external token issuer that authenticates web users.
+/// Loads the settings of an external identity provider, whose tokens authenticate Meshtastic web
+/// users.
 fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
     let keys = match (&section.jwks_url, &section.secret_file) {
         (Some(url), None) => IssuerKeys::Url(url.clone()),
@@ -229,7 +230,8 @@ fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
         .or_exit(ExitReason::Configuration)
 }
 
-/// Loads the secret shared with the TURN servers, if configured.
+/// Loads the secret that the nodes share with the TURN servers, which relay audio and video calls.
+/// Returns `None` if no secret is configured.
 fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;

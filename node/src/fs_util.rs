@@ -13,9 +13,9 @@ use anyhow::Context as _;
 /// The permissions of a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileMode {
-    /// Readable by all users (0644).
+    /// The file is readable by all users (mode 0644).
     Public,
-    /// Readable only by the owner (0600).
+    /// The file is readable only by its owner (mode 0600).
     Private,
 }
 

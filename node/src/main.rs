@@ -30,14 +30,16 @@ use crate::{
     exit::ExitError,
 };
 
-/// A node makes many small allocations on many threads. `docs/benchmarks.md` compares allocators.
+/// Uses jemalloc as the memory allocator, because a node makes many small allocations on many
+/// threads. `docs/benchmarks.md` compares allocators.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let cli = cli::parse();
-    // Default to `dev`, so that a plain `cargo run` works as the README describes.
+    // If no subcommand is given, run `heliograph dev`, so that `cargo run` without arguments starts
+    // a local cluster as the README describes.
     let command = cli.command.unwrap_or_else(|| Command::Dev(DevArgs::default()));
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,

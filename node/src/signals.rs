@@ -4,12 +4,13 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The action that a signal requests.
+/// The action that a Unix signal asks the process to take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalEvent {
-    /// SIGINT or SIGTERM: shut down.
+    /// The process received SIGINT or SIGTERM, and should shut down.
     Shutdown,
-    /// SIGHUP: the terminal was closed. A running node reloads its certificates and log level.
+    /// The process received SIGHUP, for example because its terminal was closed. On this signal, a
+    /// running node reloads its certificates and log level.
     Hangup,
 }
 
@@ -36,7 +37,7 @@ impl Signals {
     /// Waits for the next signal.
     pub(crate) async fn recv(&mut self) -> SignalEvent {
         tokio::select! {
-            biased; // Shutdown has priority over reload.
+            biased; // If several signals are pending, handle SIGINT and SIGTERM before SIGHUP.
             _ = self.interrupt.recv() => SignalEvent::Shutdown,
             _ = self.terminate.recv() => SignalEvent::Shutdown,
             _ = self.hangup.recv() => SignalEvent::Hangup,

@@ -21,7 +21,8 @@ pub struct Contact {
     pub key: [u8; 32],
 }
 
-/// Error returned when a string is not a valid contact link.
+/// Error returned when a string is not a valid contact link. Such a link holds a device's id and
+/// public encryption key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid contact: expected a link such as heliograph:contact/bob/…, as printed by \

@@ -17,15 +17,16 @@ use serde::Deserialize;
 use crate::{Client, ClientError, CryptoError, DeviceEncryptionKey, DeviceKey, rest::parse};
 
 const PATH: &str = "/api/v1/devices/link";
-/// Prefix of every link code.
+/// The prefix of every code that links two devices of the same person.
 const SCHEME: &str = "heliograph:link/";
 /// Length of the secret that the two devices share, in bytes.
 const SECRET_BYTES: usize = 32;
 
-/// A code for linking two devices, passed between them as text or a QR code.
+/// A code for linking two devices, so that each receives copies of the other's messages. The user
+/// passes it from one device to the other as text or a QR code.
 ///
-/// Contains a secret known only to the two devices, and a single-use gateway code that is valid for
-/// 10 minutes.
+/// The code has two parts. One is a secret that only the two devices know. The other is issued by
+/// the server, can be used once, and is valid for 10 minutes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LinkCode {
     code: String,
@@ -63,8 +64,8 @@ impl FromStr for LinkCode {
     }
 }
 
-/// The role of a device in the key exchange: the initiator shows the code and the responder reads
-/// it.
+/// The role of a device when two devices are linked and exchange their keys. The initiator shows
+/// the link code, and the responder reads that code.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LinkRole {
     Initiator,

@@ -6,22 +6,23 @@ use http::{Uri, uri::Scheme};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointError {
-    /// The string is not an absolute URL.
+    /// The given gateway address is not an absolute URL.
     #[error(
         "invalid gateway URL: expected a URL such as https://gateway.example or \
          http://127.0.0.1:8080"
     )]
     InvalidUrl,
-    /// The URL scheme is neither `http` nor `https`.
+    /// The gateway URL starts with a scheme other than `http` or `https`.
     #[error("the gateway URL must start with http:// or https://")]
     UnsupportedScheme,
-    /// The URL has a query string.
+    /// The gateway URL has a query string, which is not allowed.
     #[error("the gateway URL must not have a query string")]
     HasQuery,
 }
 
-/// The base URL of a gateway. May include a path prefix, such as `/relay` behind a proxy or an
-/// invitation path.
+/// The base URL of a gateway (the server that the client connects to). The URL may include a path
+/// prefix. Examples are `/relay` for a server behind a proxy, and the path of an invitation to
+/// register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     pub(crate) uri: Uri,

@@ -17,9 +17,10 @@ pub struct ApiError {
     pub detail: String,
     /// The invalid request fields, as pairs of field name and requirement.
     pub fields: Vec<(String, String)>,
-    /// Time to wait before retrying the request.
+    /// The time that the server asks the client to wait before retrying the failed request.
     pub retry_after: Option<Duration>,
-    /// The server's time in Unix seconds. Set if the request's timestamp was rejected.
+    /// The server's current time, in Unix seconds. Present only if the server rejected the request
+    /// because of its timestamp.
     pub server_time: Option<u64>,
 }
 
@@ -60,8 +61,8 @@ impl ApiError {
         Self::parse(status.as_u16(), body, retry_after)
     }
 
-    /// Parses a problem document or an error frame. For any other body, reports only the status
-    /// code.
+    /// Parses the JSON body of an HTTP error response or of a WebSocket error frame. If the body
+    /// has another format, the returned error contains only the status code as its description.
     pub(crate) fn parse(status: u16, body: &[u8], retry_after: Option<u64>) -> Self {
         let document: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
         let detail = if document.detail.is_empty() {
@@ -80,7 +81,8 @@ impl ApiError {
         }
     }
 
-    /// Returns `true` if the same request may succeed later or on another node.
+    /// Returns `true` if the request that failed with this error may succeed when it is sent again,
+    /// later or to another node.
     pub fn is_retryable(&self) -> bool {
         let by_code = matches!(
             self.code.as_str(),
@@ -103,7 +105,7 @@ impl ApiError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The connection could not be opened. The request was not sent.
+    /// The client could not connect to the server, so the request was not sent.
     #[error("cannot reach the gateway")]
     Connect(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The connection was lost. The gateway may have processed the request.
@@ -112,14 +114,15 @@ pub enum ClientError {
     /// The request timed out. The gateway may have processed the request.
     #[error("the request to the gateway timed out")]
     Timeout,
-    /// The gateway rejected the request.
+    /// The server received the request and responded with an error.
     #[error("the gateway rejected the request: {0}")]
     Rejected(ApiError),
     /// The gateway closed the WebSocket with the given close code.
     #[error("the gateway closed the connection with code {0}")]
     Closed(u16),
-    /// The challenge names a different gateway. Signing it could let this gateway register the
-    /// device there.
+    /// The server sent a challenge (a text that the device must sign) that contains the name of
+    /// another server. With the signature, this server could register the device on that other
+    /// server.
     #[error(
         "the gateway identifies itself as {0}, which does not match its URL, so it may be \
          impersonating another gateway; use its public URL, or set this as the expected gateway \
@@ -129,7 +132,7 @@ pub enum ClientError {
     /// The gateway's response does not follow the protocol.
     #[error("the gateway sent an invalid response")]
     InvalidResponse,
-    /// The configured root certificates are not valid PEM.
+    /// The trusted CA certificates in the client's configuration are not valid PEM.
     #[error("the root certificates are not valid PEM")]
     InvalidRoots,
     /// The request requires an API key, but the client has none.
@@ -141,8 +144,8 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Returns `true` if the same request, with the same message id, may succeed later or on
-    /// another node.
+    /// Returns `true` if the request that failed with this error may succeed when it is sent again,
+    /// later or to another node. A retry must use the same message id.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
@@ -158,7 +161,8 @@ impl ClientError {
         }
     }
 
-    /// Returns the retry delay that the gateway requested, if any.
+    /// Returns how long the server asked the client to wait before retrying, if the server
+    /// specified a delay.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Rejected(rejection) => rejection.retry_after,

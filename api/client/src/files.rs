@@ -12,39 +12,41 @@ use serde_json::json;
 
 use crate::{Client, ClientError, rest::parse};
 
-/// Parameters of a chunked file upload.
+/// The description of a file that is uploaded in chunks and sent to another device.
 #[derive(Clone, Debug)]
 pub struct FileUpload {
-    /// The upload's id. A chunk that is sent again with the same id is stored only once.
+    /// The id that the sender chose for this upload. If a chunk is sent twice with the same upload
+    /// id, the server stores it only once.
     pub id: MessageId,
     /// The id of the recipient device.
     pub recipient: DeviceId,
-    /// The file name shown to the recipient. An empty name is not sent.
+    /// The file name that the recipient sees. If it is empty, the file is sent without a name.
     pub name: String,
     /// The priority of the message that notifies the recipient of the file.
     pub priority: Priority,
-    /// The total number of chunks in the file.
+    /// The number of chunks into which the uploaded file is split.
     pub total_chunks: u32,
 }
 
-/// Progress of a file upload.
+/// The server's response to an uploaded chunk, which shows whether the whole file has arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct UploadStatus {
-    /// The id used to download the file.
+    /// The id with which the recipient downloads the uploaded file.
     pub file_id: String,
-    /// Whether all chunks are stored and the recipient has been notified.
+    /// Whether the server has stored all chunks of the file and has notified the recipient.
     pub complete: bool,
 }
 
-/// Returns the time needed to transfer `bytes` at 1 KiB/s.
+/// Returns the time needed to transfer `bytes` over a slow link of 1 KiB/s. This time is added to
+/// the timeout of a file request.
 fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / 1024)
 }
 
 impl Client {
-    /// Uploads the chunk with the zero-based `index`. Returns once a majority of replicas has it on
-    /// disk.
+    /// Uploads one chunk of a file. `index` is the chunk's position, starting at 0. Returns when a
+    /// majority of replicas has stored the chunk on disk.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.

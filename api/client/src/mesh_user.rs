@@ -1,7 +1,8 @@
-//! Client for exchanging text messages with Meshtastic radios as a web user.
+//! Client for exchanging text messages with Meshtastic radios as a web user (a person who uses the
+//! Internet instead of a radio).
 //!
-//! Texts are encrypted locally for the target radio. The web app at `/messages` uses the same
-//! protocol and accounts.
+//! The client encrypts each text for the receiving radio before sending it. The web app at
+//! `/messages` uses the same protocol and accounts.
 
 use std::time::Duration;
 
@@ -24,11 +25,12 @@ use crate::{Client, ClientError, rest::parse};
 /// determines a Meshtastic node number, which may already be taken. With 65,000 numbers in use,
 /// that happens for 1 key in 65,000.
 const MAX_KEY_ATTEMPTS: u32 = 100;
-/// Number of encrypted Meshtastic packets that the client prepares for each message. If the radio
-/// cannot accept the first packet, the other packets are used for retries.
+/// Number of encrypted Meshtastic packets that the client prepares for each message. The first
+/// packet is sent first. The others are used for retries if the receiving radio cannot accept it.
 const PACKETS_PER_MESSAGE: u32 = 3;
 
-/// A Meshtastic web user who is signed in to one gateway.
+/// A user who is signed in to one Heliograph server in order to exchange messages with Meshtastic
+/// radios over the Internet.
 pub struct MeshUser {
     client: Client,
     account_key: SigningKey,
@@ -43,7 +45,8 @@ impl std::fmt::Debug for MeshUser {
     }
 }
 
-/// The current state of a message to or from a radio.
+/// A message that a web user sent to or received from a Meshtastic radio, with its current delivery
+/// state.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RadioMessage {
     /// The message id.
@@ -57,8 +60,8 @@ pub struct RadioMessage {
     pub state: String,
     /// The message text, or `None` if the payload is not text or cannot be decrypted.
     pub text: Option<String>,
-    /// Whether the message was sent by or to a gateway radio in plaintext. That gateway could read
-    /// or forge the text.
+    /// Whether the message was exchanged in plaintext with a gateway radio (a radio that connects
+    /// the mesh to Heliograph). If so, that radio could read or forge the text.
     pub is_plaintext: bool,
 }
 
@@ -241,14 +244,15 @@ impl MeshUser {
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
             data.as_text().map(str::to_owned)
         };
-        // The server sets `text` only if the message was sent in plaintext. Such a message needs no
-        // decryption, but its sender is not authenticated.
+        // The server sets `text` only for a radio message that was sent in plaintext. Use that text
+        // directly, and mark the message as plaintext, because its sender is not authenticated.
+        // Decrypt all other messages.
         let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
         RadioMessage { id: message_id, node_id, is_inbound, state, text, is_plaintext }
     }
 
-    /// Sends a request to any mesh API path, such as `billing/subscription`. Requests with the same
-    /// idempotency key take effect only once.
+    /// Sends a request to any path of the HTTP API for Meshtastic web users, such as
+    /// `billing/subscription`. Requests with the same idempotency key take effect only once.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.

@@ -33,9 +33,11 @@ impl Client {
         Ok(())
     }
 
-    /// Takes over a device id with its recovery code, and registers the new `key` for it.
+    /// Transfers the id of a lost device to the new `key`. The device's recovery code authorizes
+    /// the transfer.
     ///
-    /// Revokes the device's previous credentials and the recovery code. Set a new code afterward.
+    /// The server revokes the device's previous credentials and the recovery code. Set a new code
+    /// afterward.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with

@@ -29,7 +29,8 @@ use crate::{
 /// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 4 MiB of
 /// message content is 6 MiB long.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
-/// Idle timeout of pooled connections. Shorter than the gateway's idle timeout.
+/// Time after which the client closes an unused HTTP connection. It is shorter than the time after
+/// which the server closes such a connection.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns `true` for the name that a gateway generates when it has no public URL.
@@ -52,7 +53,8 @@ fn is_loopback(host: &str) -> bool {
 /// Configuration of a [`Client`].
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Request timeout. A long poll adds its wait time to this value.
+    /// The timeout of each request. If a request asks the server to wait for new messages (a long
+    /// poll), that waiting time is added to the timeout.
     pub timeout: Duration,
     /// Trusted CA certificates in PEM format, used to verify the gateway's certificate.
     pub roots_pem: Vec<u8>,
@@ -139,7 +141,7 @@ impl Client {
         })
     }
 
-    /// Returns a copy of this client that authenticates with `key`.
+    /// Returns a copy of this client that authenticates its requests with the API key `key`.
     #[must_use]
     pub fn with_key(&self, key: ApiKey) -> Self {
         Self { key: Some(key), ..self.clone() }
@@ -223,8 +225,9 @@ impl Client {
         parse::<RegisterResponse>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
 
-    /// Builds the JSON fields that prove that `device` owns `key`. They always contain the public
-    /// key. If the gateway issues challenges, they also contain a challenge and its signature.
+    /// Builds the JSON fields that prove that `device` owns `key`. The fields always include the
+    /// public key. If the server issues challenges (texts to sign), they also include a challenge
+    /// and its signature.
     pub(crate) async fn ownership_proof(
         &self,
         device: &DeviceId,
@@ -238,8 +241,8 @@ impl Client {
         Ok(proof)
     }
 
-    /// Fetches a challenge to sign or decrypt. Returns `None` if the gateway does not issue
-    /// challenges.
+    /// Fetches a challenge: data that the device signs or decrypts to prove that it owns its key.
+    /// Returns `None` if the server does not issue challenges.
     async fn challenge(
         &self,
         device: &DeviceId,
@@ -256,8 +259,9 @@ impl Client {
         Ok(Some(challenge))
     }
 
-    /// Checks that a challenge names the expected gateway. Otherwise a malicious gateway could
-    /// forward another gateway's challenge and register the device there.
+    /// Checks that a challenge (a text that the device must sign) contains the name of the expected
+    /// server. Without this check, a malicious server could forward the challenge of another
+    /// server. It could then use the signature to register the device on that other server.
     pub(crate) fn verify_gateway_name(&self, text: &str) -> Result<(), ClientError> {
         let name = text.lines().next().unwrap_or_default();
         let expected =
@@ -347,7 +351,8 @@ impl Client {
         parse(&self.call_authenticated(Method::GET, &path, None, options.wait).await?)
     }
 
-    /// Acknowledges messages and returns how many of them were still pending.
+    /// Tells the server that the given messages were received, which deletes them from the mailbox.
+    /// Returns how many of them had not been acknowledged before.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.

@@ -1,4 +1,4 @@
-//! Retries with backoff and failover between endpoints.
+//! Retries failed requests with backoff, sending each attempt to the next server URL.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{Client, ClientError, OutgoingMessage, SendReceipt};
 
-/// Initial backoff after every endpoint has failed once. A leader election takes 2 to 4 s.
+/// The first delay before retrying a request that has failed on every server URL. For comparison, a
+/// Raft leader election takes 2 to 4 s.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -56,8 +57,8 @@ where
             Err(_) => break,
         }
         let retry_after = last_error.retry_after();
-        // Try the next endpoint immediately, unless the gateway requested a delay or all endpoints
-        // have failed.
+        // Retry on the next server URL immediately. Wait first in only two cases: the server asked
+        // for a delay, or the request has just failed on every URL.
         if retry_after.is_none() && (attempt + 1) % clients.len() != 0 {
             continue;
         }

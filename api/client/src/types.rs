@@ -14,31 +14,34 @@ use serde_json::{Value, json};
 /// The way a WebSocket client confirms that it received a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckMode {
-    /// The client confirms the messages that it has read by answering the gateway's WebSocket Ping
+    /// The client confirms the messages that it has read by answering the server's WebSocket Ping
     /// with a Pong.
     ///
-    /// Some messages are not deleted by this confirmation: those that were waiting when the
-    /// connection opened, and those from its first 10 seconds. The gateway does not push them
-    /// again, but the REST API returns them until they are acknowledged.
+    /// A Pong does not delete two kinds of messages: those that were already waiting when the
+    /// connection opened, and those delivered in the connection's first 10 seconds. The server does
+    /// not push these messages again. The REST API still returns them until the client acknowledges
+    /// them explicitly.
     Pong,
-    /// The application acknowledges each message explicitly.
+    /// The application confirms each received message by sending an acknowledgment for it.
     Explicit,
 }
 
-/// A message to send. Sending the same message twice stores it only once.
+/// A message to send to another device. If the client sends the same message twice, the server
+/// stores it only once.
 #[derive(Debug, Clone)]
 pub struct OutgoingMessage {
     /// The id of the recipient device.
     pub recipient: DeviceId,
-    /// The sender-chosen message id, which the gateway uses to deduplicate retries.
+    /// The message id, which the sender chooses. The server uses the id to recognize a message that
+    /// is sent twice.
     pub message_id: MessageId,
-    /// The delivery priority.
+    /// The message's priority. Messages with a higher priority are delivered first.
     pub priority: Priority,
     /// Maximum time to store the message. `None` uses the gateway's default.
     pub ttl: Option<Duration>,
-    /// Whether to request a [`DeliveryReport`] for the message.
+    /// Whether the sender wants a [`DeliveryReport`] when the message is acknowledged or expires.
     pub request_report: bool,
-    /// The encrypted message content.
+    /// The content of the message, encrypted for the recipient.
     pub content: Bytes,
 }
 
@@ -72,19 +75,19 @@ impl OutgoingMessage {
     }
 }
 
-/// Confirmation that a message is on disk on a majority of replicas.
+/// The server's confirmation that a majority of replicas has stored a sent message on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct SendReceipt {
-    /// The time the message was accepted, in Unix seconds.
+    /// The time at which the server accepted the message, in Unix seconds.
     #[serde(default)]
     pub timestamp: u64,
-    /// Whether an earlier attempt to send the message had already been accepted.
+    /// Whether the server had already stored this message, because the client had sent it before.
     #[serde(default)]
     pub duplicate: bool,
 }
 
-/// A message received from a mailbox.
+/// A message that a device received from its mailbox (its queue of waiting messages on the server).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct ReceivedMessage {
@@ -100,20 +103,22 @@ pub struct ReceivedMessage {
     /// The id of the recipient device.
     #[serde(rename = "recipient_id")]
     pub recipient: DeviceId,
-    /// The encrypted message content.
+    /// The content of the message, as the sender encrypted it.
     #[serde(deserialize_with = "content")]
     pub content: Bytes,
-    /// The delivery priority.
+    /// The message's priority. Messages with a higher priority are delivered first.
     #[serde(deserialize_with = "priority")]
     pub priority: Priority,
     /// The time the message was accepted, in Unix seconds.
     pub timestamp: u64,
-    /// The time the message was accepted, in Unix milliseconds. 0 if the gateway is not Heliograph.
+    /// The time at which the server accepted the message, in Unix milliseconds. It is 0 if the
+    /// server runs other software than Heliograph.
     #[serde(default)]
     pub timestamp_ms: u64,
     /// The message's sequence number. Each mailbox has a separate counter for each priority.
     pub seq: u64,
-    /// The original recipient, if this message is a copy from a linked device.
+    /// The device to which the message was addressed. Set only if this device received a copy of
+    /// the message because the two devices are linked.
     #[serde(default)]
     pub copy_for: Option<DeviceId>,
     /// Whether this message is a copy for a linked device and has no content, because the content
@@ -123,28 +128,30 @@ pub struct ReceivedMessage {
     /// Whether the gateway has lost the content. The sender must send the message again.
     #[serde(default)]
     pub content_lost: bool,
-    /// The announced file, if this message is a file notification. The content is then empty.
+    /// The details of a file that is ready to download, if this message notifies the recipient of a
+    /// file. The `content` field is then empty.
     #[serde(flatten)]
     pub file: Option<FileNotification>,
-    /// Set if this message is a report on the delivery of a message that this device sent. The
-    /// `content` field is then empty.
+    /// The delivery report, if this message reports what happened to an earlier message from this
+    /// device. The `content` field is then empty.
     #[serde(flatten)]
     pub report: Option<DeliveryReport>,
 }
 
-/// The final status of a message whose sender requested a report.
+/// A report that tells a sender whether its message was acknowledged or expired. The sender must
+/// request the report when sending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeliveryReport {
-    /// The id of the message that the report is about.
+    /// The id of the sent message whose delivery is reported.
     pub receipt_for: MessageId,
-    /// The message's final status: `acknowledged` or `expired`.
+    /// What happened to the sent message: `acknowledged` (the recipient confirmed it) or `expired`.
     pub status: String,
 }
 
 impl ReceivedMessage {
-    /// Returns the message id that the sender chose, even if the gateway has replaced it. The
-    /// sender encrypted the message with this id, so decryption needs it.
+    /// Returns the message id that the sender chose. The server may have given the message another
+    /// id, but decryption needs the id that the sender used for encryption.
     pub fn original_id(&self) -> &MessageId {
         self.sender_message_id.as_ref().unwrap_or(&self.message_id)
     }
@@ -167,12 +174,13 @@ pub(crate) fn priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Pri
     all.find(|priority| priority.name() == text).ok_or_else(|| D::Error::custom("unknown priority"))
 }
 
-/// Options for reading messages from a mailbox.
+/// Options for fetching a device's waiting messages from the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiveOptions {
-    /// Maximum number of messages to return.
+    /// Maximum number of messages that one request fetches from the mailbox.
     pub limit: usize,
-    /// Maximum time to wait for the first message. Zero returns immediately.
+    /// Maximum time that the server waits for a message if the mailbox is empty. With zero, the
+    /// server responds immediately.
     pub wait: Duration,
     /// The priority and sequence number of a message. If set, only messages that come after that
     /// message in delivery order are returned.
@@ -195,41 +203,42 @@ impl ReceiveOptions {
     }
 }
 
-/// The status and capabilities of a gateway.
+/// The health, protocol version and supported features that a server reports to clients.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct GatewayStatus {
-    /// The gateway's health: `online`, `degraded`, or `draining` (the node is sending its clients
+    /// The server's health: `online`, `degraded`, or `draining` (the server is sending its clients
     /// to other nodes).
     pub status: String,
-    /// The protocol version.
+    /// The version of the client protocol (MOSA) that the server implements.
     pub version: String,
     /// The features that the gateway supports.
     pub capabilities: GatewayCapabilities,
 }
 
-/// The features that the gateway supports.
+/// The features and settings that a server announces to its clients.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct GatewayCapabilities {
-    /// Whether the gateway accepts WebSocket connections.
+    /// Whether clients can connect to the server over WebSocket.
     pub websocket_enabled: bool,
     /// The URL of the WebSocket endpoint.
     pub websocket_url: String,
-    /// The registration policy: `open`, `signed`, `invite` or `closed`. Empty if the gateway is not
-    /// Heliograph.
+    /// The server's rule for registering new devices: `open`, `signed`, `invite` or `closed`. It is
+    /// empty if the server runs other software than Heliograph.
     #[serde(default)]
     pub registration: String,
-    /// The gateway's time in Unix seconds. 0 if the gateway is not Heliograph.
+    /// The server's current time, in Unix seconds. It is 0 if the server runs other software than
+    /// Heliograph.
     #[serde(default)]
     pub server_time: u64,
-    /// Number of seconds for which the gateway remembers a message id, in order to detect a
-    /// repeated send. 0 if the gateway is not Heliograph.
+    /// Number of seconds for which the server remembers a message id, in order to detect a message
+    /// that is sent twice. It is 0 if the server runs other software than Heliograph.
     #[serde(default)]
     pub dedup_window_seconds: u64,
 }
 
-/// Encodes acknowledgments as a JSON object.
+/// Builds the JSON object that lists the messages to acknowledge, by id or by sequence number.
 pub(crate) fn ack_fields(items: &[AckItem]) -> Value {
     let mut ids = Vec::new();
     let mut seqs = Vec::new();
@@ -244,7 +253,8 @@ pub(crate) fn ack_fields(items: &[AckItem]) -> Value {
     json!({ "message_ids": ids, "seqs": seqs })
 }
 
-/// Builds an `auth` frame with the given fields.
+/// Builds the `auth` WebSocket frame, which authenticates a new connection with the credentials in
+/// `fields`.
 pub(crate) fn auth_frame(mut fields: Value, ack_mode: AckMode) -> Vec<u8> {
     fields["type"] = Value::from("auth");
     if ack_mode == AckMode::Explicit {
@@ -253,22 +263,22 @@ pub(crate) fn auth_frame(mut fields: Value, ack_mode: AckMode) -> Vec<u8> {
     fields.to_string().into_bytes()
 }
 
-/// Builds an `ack` frame.
+/// Builds the `ack` WebSocket frame, which acknowledges the received messages in `items`.
 pub(crate) fn ack_frame(items: &[AckItem]) -> Value {
     let mut frame = ack_fields(items);
     frame["type"] = Value::from("ack");
     frame
 }
 
-/// The body of a message that announces a file to its recipient.
+/// The part of a message that tells the recipient that a file is ready to download.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FileNotification {
-    /// The id used to download the file.
+    /// The id with which the recipient downloads the file from the server.
     pub file_id: String,
-    /// The file size in bytes.
+    /// The size of the file that is ready to download, in bytes.
     pub size: u64,
-    /// The file name chosen by the sender.
+    /// The name that the sender gave to the uploaded file.
     #[serde(default)]
     pub file_name: String,
 }

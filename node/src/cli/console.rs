@@ -12,7 +12,7 @@ const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// Human-readable text
+    /// Print the output as human-readable text
     Text,
     /// One JSON object per line, with message content in Base64
     Json,
@@ -93,7 +93,8 @@ pub(crate) fn sanitize(text: &str) -> String {
 
 /// Renders a QR code with half-block characters, dark on light regardless of the terminal's colors.
 pub(crate) fn render_qr_code(code: &QrCode) -> String {
-    /// Width of the light border around the QR code, in modules.
+    /// Width of the light border around the QR code, counted in the small squares (modules) that
+    /// make up the code.
     const QUIET_ZONE: i32 = 2;
     let range = || -QUIET_ZONE..code.size() + QUIET_ZONE;
     let mut text = String::new();

@@ -47,25 +47,27 @@ const RENAMES: &[Rename] = &[
     Rename::Flag { command: "radio", old: "--answer", new: "--auto-reply" },
 ];
 
-/// A subcommand, flag or value from release 0.2, together with its new name.
+/// A subcommand, flag or argument value that was renamed after release 0.2, with its old and new
+/// name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rename {
-    /// A renamed subcommand.
+    /// A subcommand that was renamed from `old` to `new`.
     Command { old: &'static str, new: &'static str },
-    /// A renamed flag of `command`.
+    /// A flag of the subcommand `command` that was renamed from `old` to `new`.
     Flag { command: &'static str, old: &'static str, new: &'static str },
-    /// A renamed value of the positional argument of `command`.
+    /// A value of the positional argument of the subcommand `command` that was renamed from `old`
+    /// to `new`.
     ///
-    /// Every flag of `command` must take a value. Otherwise the rewrite could mistake the
-    /// positional argument for the value of a flag.
+    /// This variant works only if every flag of `command` takes a value. After a flag without a
+    /// value, the positional argument would be mistaken for that flag's value.
     Value { command: &'static str, old: &'static str, new: &'static str },
-    /// A flag of `command` that was replaced by the subcommand `new`. The value of the old flag
-    /// becomes the positional argument of the new subcommand.
+    /// A flag of the subcommand `command` that was replaced by the separate subcommand `new`. The
+    /// value of the old flag becomes the positional argument of `new`.
     FlagToCommand { command: &'static str, flag: &'static str, new: &'static str },
 }
 
-/// Replaces an old spelling in `args`, which excludes the program name. Returns the rename that was
-/// applied, if any.
+/// Replaces a deprecated subcommand, flag or value in the command line `args` with its new name.
+/// `args` must not include the program name. Returns the rename that was applied, if any.
 pub(super) fn rewrite(args: &mut Vec<OsString>) -> Option<Rename> {
     let start = usize::from(args.first().is_some_and(|arg| arg == "help"));
     RENAMES.iter().copied().find(|rename| rename.apply(args, start).is_some())
@@ -118,7 +120,7 @@ impl Rename {
     }
 }
 
-/// Formats the deprecation warning.
+/// Formats the warning that tells the user to use the new name of a subcommand, flag or value.
 impl fmt::Display for Rename {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (old, new) = self.spellings();
@@ -126,14 +128,16 @@ impl fmt::Display for Rename {
     }
 }
 
-/// Returns the index that follows the words of `command`, if they appear in `args` at `start`.
+/// Checks whether the command line `args` contains the words of the subcommand `command` at index
+/// `start`. If so, returns the index of the next argument.
 fn match_command(args: &[OsString], start: usize, command: &str) -> Option<usize> {
     command
         .split(' ')
         .try_fold(start, |index, word| (args.get(index)? == word).then_some(index + 1))
 }
 
-/// Returns the index of `flag` at or after `start`, and its value if it is written `flag=value`.
+/// Searches the command line `args` for `flag`, beginning at index `start`. Returns the flag's
+/// index, and also its value if it is written as `flag=value`.
 fn find_flag(args: &[OsString], start: usize, flag: &str) -> Option<(usize, Option<String>)> {
     // Everything after `--` is a positional argument.
     let mut candidates = args.iter().enumerate().skip(start).take_while(|(_, arg)| *arg != "--");

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use clap::{Command, builder::StyledStr};
 
-/// The top-level commands by audience, in the order in which the help lists them.
+/// The headings in `heliograph --help`, each with the subcommands that are listed under it, in
+/// display order.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Run a cluster", &["dev", "serve", "init-tls", "doctor"]),
     ("Operate a cluster", &["cluster", "top", "devices", "mesh", "backup", "restore", "verify"]),
@@ -15,7 +16,8 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Other commands", &["completions", "help"]),
 ];
 
-/// Maximum number of examples for a command that has subcommands. Each subcommand shows its own.
+/// Maximum number of examples in the help of a command that has subcommands. The help of each
+/// subcommand shows further examples.
 const MAX_PARENT_EXAMPLES: usize = 3;
 
 /// Example command lines, without the program name. A command shows the lines that start with its
@@ -129,7 +131,8 @@ const EXAMPLES: &[&str] = &[
     "state-digest /var/lib/heliograph",
 ];
 
-/// Long arguments that several [`EXAMPLES`] share.
+/// Placeholders that occur in [`EXAMPLES`], each with the long command-line arguments that replace
+/// it.
 const SUBSTITUTIONS: [(&str, &str); 3] = [
     ("{device}", "--url http://127.0.0.1:8080 --device alice --key-file alice.key"),
     ("{user}", "mopub03kj4afafdba8diu5oxd96dz6orrqt5nfgbmi473go6ju8s64z36y"),
@@ -139,7 +142,8 @@ const SUBSTITUTIONS: [(&str, &str); 3] = [
     ),
 ];
 
-/// Adds the command groups and the examples to the top-level command.
+/// Extends the help of the `heliograph` command: groups the subcommands under headings, and adds
+/// usage examples.
 pub(super) fn extend(root: Command) -> Command {
     let template = root_template(&root);
     add_examples(root, &[]).help_template(template)
@@ -166,7 +170,8 @@ fn root_template(root: &Command) -> String {
     format!("{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
-/// Appends examples to the help of `command`, which is found at `path`, and of its subcommands.
+/// Appends usage examples to the help of `command` and of all its subcommands. `path` holds the
+/// subcommand names that lead to `command`.
 fn add_examples(command: Command, path: &[&str]) -> Command {
     let header = *command.get_styles().get_header();
     let mut text = command.get_after_help().map(|text| format!("{text}\n\n")).unwrap_or_default();

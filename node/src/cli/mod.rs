@@ -56,7 +56,7 @@ const VERSION: &str = if cfg!(feature = "injected-bugs") {
 #[derive(Debug, Parser)]
 #[command(name = "heliograph", version = VERSION, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// The command to run. Defaults to `dev`.
+    /// The `heliograph` subcommand to run. Defaults to `dev`.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
 }
@@ -98,7 +98,7 @@ pub(crate) enum Command {
     Cluster(ClusterArgs),
     /// Show the cluster status and refresh it continuously
     Top(TopArgs),
-    /// Manage devices, invitations, bans and quotas
+    /// Manage client devices: invite them to register, ban them, or change their quotas
     Devices(DevicesArgs),
     /// Manage Meshtastic gateways and the plans of web users
     Mesh(MeshArgs),
@@ -107,7 +107,7 @@ pub(crate) enum Command {
     /// Generate man pages for packaging
     #[command(hide = true)]
     Manual(ManPagesArgs),
-    /// Print a hash of the data in each replica on a stopped node, as JSON Lines
+    /// Print a hash of each replica's data on a stopped node, as one JSON object per line
     #[command(hide = true)]
     StateDigest(StateDigestArgs),
 }

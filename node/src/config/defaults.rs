@@ -7,7 +7,7 @@ use std::{
 
 use heliograph_server::Subnet;
 
-/// Default number of shards.
+/// Returns the default number of shards (the Raft groups that store the data) in a new cluster.
 pub(super) fn shards() -> u16 {
     16
 }
@@ -42,7 +42,8 @@ pub(super) fn timestamp_skew() -> Duration {
     Duration::from_secs(300)
 }
 
-/// Trusts proxies on loopback by default, because a local process could alter the requests anyway.
+/// Returns the default networks of trusted reverse proxies: loopback only. Trusting local processes
+/// adds no risk, because they could alter the requests anyway.
 pub(super) fn trusted_proxies() -> Vec<Subnet> {
     Subnet::LOOPBACK.to_vec()
 }

@@ -1,7 +1,8 @@
-//! Deprecated names of configuration keys and values.
+//! Translates deprecated names of configuration keys and values to their current names.
 //!
-//! The file and each environment variable are translated to the current names before they are
-//! merged. A variable therefore overrides the file even if only one of them uses a deprecated name.
+//! The configuration file and each environment variable are translated before they are merged. An
+//! environment variable therefore overrides the file even if one uses the old name and the other
+//! uses the new name.
 
 use std::fmt;
 
@@ -35,8 +36,8 @@ pub(super) const RENAMED_KEYS: &[(&str, &str)] = &[
     ("traces.ratio", "traces.sample-ratio"),
 ];
 
-/// Configuration values that were renamed after release 0.2, as
-/// `(key, deprecated value, current value)`.
+/// The configuration values that were renamed after release 0.2. Each entry holds the configuration
+/// key, its deprecated value, and the value that replaces it.
 pub(super) const RENAMED_VALUES: &[(&str, &str, &str)] =
     &[("mosaic.users", "added", "allowlist"), ("mosaic.users", "everybody", "everyone")];
 
@@ -44,12 +45,13 @@ pub(super) const RENAMED_VALUES: &[(&str, &str, &str)] =
 /// that list must be translated too.
 const IGNORE_DRIFT: &str = "cluster.ignore-drift";
 
-/// A use of a deprecated name. Displays as a warning that names the replacement.
+/// A deprecated name that the configuration uses. Its `Display` output is a warning that gives the
+/// new name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Deprecation {
     /// The configuration file uses the deprecated key `old` instead of `new`.
     Key { old: &'static str, new: &'static str },
-    /// The deprecated environment variable `old` is set instead of `new`.
+    /// The environment variable `old` is set, but is deprecated. Its new name is `new`.
     Variable { old: String, new: String },
     /// The configuration key `key` has the deprecated value `old` instead of `new`.
     Value { key: &'static str, old: &'static str, new: &'static str },
@@ -115,7 +117,7 @@ pub(super) fn key_as_written(key: &str, deprecations: &[Deprecation]) -> String 
     renamed.unwrap_or_else(|| key.to_owned())
 }
 
-/// A deprecated key and its replacement are both set.
+/// The error for a configuration that sets both a deprecated key and the key that replaces it.
 struct BothSet;
 
 /// Renames the configuration key `old` to `new` inside `parent`. Both are paths such as
@@ -151,7 +153,8 @@ fn rename_key(parent: &mut Value, old: &str, new: &str) -> Result<bool, BothSet>
     target.insert(key.to_owned(), value).map_or(Ok(true), |_| Err(BothSet))
 }
 
-/// Replaces the string `old` in a value or an array. Returns `true` if it was found.
+/// Replaces the string `old` with `new` in a configuration value, or in each element if the value
+/// is an array. Returns `true` if `old` was found.
 fn replace_value(value: &mut Value, old: &str, new: &str) -> bool {
     match value {
         Value::String(_, text) if text == old => {

@@ -31,11 +31,11 @@ const ZONE: &str = "cluster.members.zone";
 const DEDUP_WINDOW: &str = "limits.dedup-window";
 const PUSH: &str = "push.enabled";
 
-/// The configuration keys that only take effect when a cluster is formed or a node joins. Changing
-/// them in the file later has no effect.
+/// The configuration keys that are applied only when a cluster is first formed or a node joins it.
+/// Changing them in the file later has no effect.
 ///
-/// A member's address is not in this list, because a node prefers the address in its own
-/// configuration file to the address stored in the cluster.
+/// The addresses of nodes are not in this list. For those, a node's own configuration file
+/// overrides the value stored in the cluster.
 pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     REPLICAS,
     SHARDS,
@@ -72,7 +72,7 @@ pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     "limits.unregistered-size",
 ];
 
-/// A configured value that differs from the value the cluster uses.
+/// A value in a node's configuration that differs from the value that the cluster actually uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
     /// The configuration key whose value differs from the value that the cluster uses. It is one of
@@ -86,28 +86,30 @@ pub(crate) struct Drift {
     pub(crate) fix: String,
 }
 
-/// The settings and members that a cluster actually uses, which may differ from those in a node's
-/// configuration file.
+/// The settings and the list of nodes that a cluster actually uses. They may differ from those in a
+/// node's configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct EffectiveConfig {
-    /// The number of replicas per shard. It is 0 for an old cluster that never stored this number.
-    /// The nodes of such a cluster take the number from their own configuration.
+    /// The number of replicas per shard that the cluster uses. It is 0 if an older release formed
+    /// the cluster and did not store the number. Each node then takes the number from its own
+    /// configuration.
     replicas: u8,
     shards: usize,
     dedup_window_ms: u64,
-    /// The zone of each node that has joined.
+    /// The availability zone of each node that has joined the cluster, by node id.
     members: BTreeMap<u16, String>,
     /// The ids of nodes that are still listed in `cluster.members`, but that an operator has
     /// removed from the cluster. The node does not warn about them.
     removed: BTreeSet<u16>,
-    /// The value of each cluster setting, by its name.
+    /// The value that the cluster currently uses for each setting, by setting name.
     settings: BTreeMap<String, String>,
 }
 
 impl EffectiveConfig {
-    /// Reads the values that the cluster uses from its metadata, `topology`. `previous` is the last
-    /// result, and is needed to recognize nodes that have been removed from the cluster.
+    /// Extracts the settings and nodes that the cluster actually uses from its metadata,
+    /// `topology`. `previous` is the result of the previous call. It is needed to recognize nodes
+    /// that have been removed from the cluster.
     pub(crate) fn new(topology: &Topology, config: &Config, previous: &Self) -> Self {
         let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
         let members: BTreeMap<_, _> =
@@ -140,7 +142,8 @@ impl EffectiveConfig {
         Some(saved)
     }
 
-    /// Saves the values in the data directory. Blocks until they are on disk.
+    /// Saves the settings that the cluster actually uses in the data directory, so that `doctor`
+    /// can read them. Blocks until the file is on disk.
     pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
         fs_util::write_atomic(
             &data_dir.join(EFFECTIVE_CONFIG_FILE),
@@ -312,7 +315,8 @@ mod tests {
         crate::config::load(&path, environment).unwrap()
     }
 
-    /// Returns the metadata of a cluster that was formed with `config`.
+    /// Returns the metadata (nodes, shards and settings) that a new cluster would have if it were
+    /// formed with `config`.
     fn bootstrapped_topology(config: &Config) -> Topology {
         let members = config.cluster.members.iter();
         let members = members
@@ -371,8 +375,8 @@ mod tests {
 
         let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
         assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);
-        // If the cluster has never stored the registration setting, each node uses the value in its
-        // own file. No difference must then be reported.
+        // Simulate a cluster that has never stored the registration setting. Each node then uses
+        // the value in its own configuration file, so check that no difference is reported.
         topology.settings.runtime.registration = None;
         assert_eq!(drift(&topology, &config(ONE_MEMBER, "registration = \"closed\"", &[])), []);
     }

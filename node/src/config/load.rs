@@ -30,28 +30,31 @@ const ENV_SEPARATOR: &str = "__";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ConfigError {
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     #[error("cannot read the configuration file {path}")]
     Read {
-        /// The path of the configuration file.
+        /// The path of the configuration file that cannot be read.
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// A key is unknown, missing, or has a value of the wrong type.
+    /// The configuration has an unknown key, lacks a required key, or has a value of the wrong
+    /// type.
     #[error("{location}: {problem}")]
     Parse {
-        /// The error's location: `file:line:column`, or an environment variable.
+        /// Where the configuration error is: either `file:line:column`, or the name of an
+        /// environment variable.
         location: String,
-        /// A description of the error, including the key.
+        /// A description of the configuration error, which names the affected key.
         problem: String,
     },
-    /// A value was parsed but failed validation.
+    /// A configuration value has the right type, but is not allowed.
     #[error("{location}: {problem}")]
     Invalid {
-        /// The file path, with line and column if the file contains the key.
+        /// The path of the configuration file. If the file contains the invalid key, the path is
+        /// followed by that key's line and column.
         location: String,
-        /// The validation error.
+        /// The reason why the configuration value is not allowed.
         problem: ValidationError,
     },
 }
@@ -97,7 +100,8 @@ pub(crate) fn load(
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
     validate::validate(&config).map_err(|problem| {
-        // Every validation message starts with the offending key in backticks.
+        // Extract the invalid key from the error message, in order to find its position in the
+        // file. Every validation message starts with that key in backticks.
         let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
         ConfigError::Invalid { location: locate(&key), problem }
     })?;
@@ -129,8 +133,8 @@ pub(super) fn variable_name(key: &str) -> String {
     format!("{ENV_PREFIX}{suffix}")
 }
 
-/// Returns the overrides in `environment`, translated to the current key names, and the deprecated
-/// names that they used.
+/// Returns the configuration values that the variables in `environment` set, with deprecated keys
+/// translated to their current names. Also returns the deprecated names that were found.
 fn env_overrides(
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(Vec<EnvOverride>, Vec<Deprecation>), ConfigError> {

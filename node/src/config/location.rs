@@ -4,10 +4,11 @@ use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-/// Returns `file:line:column` for a key, given as path segments.
+/// Returns the position of a key in a configuration file, as `file:line:column`. `key` yields the
+/// parts of the key's name, such as `client` and `listen`.
 ///
-/// If the key is absent, returns the position of the nearest enclosing section, or only the file
-/// path.
+/// If the file does not contain the key, returns the position of the nearest enclosing section. If
+/// there is no such section, returns only the file path.
 pub(super) fn locate_key<'a>(
     path: &Path,
     text: &str,

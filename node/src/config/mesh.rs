@@ -11,42 +11,48 @@ use crate::frontends::Plan;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MeshSection {
-    /// The MQTT listen address for gateway radios. Meshtastic is disabled if unset.
+    /// The address on which the node accepts MQTT connections from Meshtastic gateway radios. If
+    /// unset, Meshtastic is disabled.
     pub(crate) listen: Option<SocketAddr>,
-    /// The name of the mesh's primary channel.
+    /// The name of the primary Meshtastic channel that the radios use.
     pub(crate) channel: String,
-    /// File with the channel key in Base64. Defaults to Meshtastic's public default key.
+    /// File that holds the encryption key of the Meshtastic channel, in Base64. Defaults to
+    /// Meshtastic's public default key.
     pub(crate) channel_key_file: Option<PathBuf>,
-    /// Networks from which gateways may connect without a password.
+    /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
-    /// Private networks in which webhooks, push services and token issuers are allowed, in addition
-    /// to the Internet.
+    /// The private IP networks in which the node may contact webhooks, push notification services
+    /// and identity providers. Hosts on the public Internet are always allowed.
     pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum number of times that radios in the mesh may forward a message from a web user.
     pub(crate) max_hops: u32,
-    /// Words that are not allowed in web user names, or in texts that a gateway sends under its own
-    /// identity.
+    /// Words that are forbidden in the names of Meshtastic web users. They are also forbidden in
+    /// texts that a gateway radio transmits under its own identity.
     pub(crate) blocked_words: Vec<String>,
     /// The subscription plans and their limits. Must be the same on every node.
     pub(crate) plans: Vec<Plan>,
-    /// External issuers of authentication tokens. Must be the same on every node.
+    /// The external identity providers whose tokens authenticate Meshtastic web users. Must be the
+    /// same on every node.
     pub(crate) issuers: Vec<IssuerSection>,
-    /// Settings for selling plans.
+    /// Settings for selling subscription plans to Meshtastic web users.
     pub(crate) billing: BillingSection,
 }
 
-/// An external issuer of authentication tokens, such as an OpenID Connect provider.
+/// An external service whose tokens authenticate Meshtastic web users, such as an OpenID Connect
+/// provider.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct IssuerSection {
-    /// The expected `iss` claim.
+    /// The value that the `iss` (issuer) claim must have in this provider's authentication tokens.
     pub(crate) issuer: String,
-    /// The expected `aud` claim.
+    /// The value that the `aud` (audience) claim must have in this provider's authentication
+    /// tokens.
     pub(crate) audience: String,
-    /// The URL of the issuer's public keys (JWKS).
+    /// The URL of the public keys (JWKS) that verify this provider's authentication tokens.
     #[serde(default)]
     pub(crate) jwks_url: Option<String>,
-    /// File with a shared HS256 secret, as an alternative to `jwks-url`.
+    /// File with the shared secret that verifies this provider's HS256 tokens. Set either this key
+    /// or `jwks-url`.
     #[serde(default)]
     pub(crate) secret_file: Option<PathBuf>,
 }
@@ -59,11 +65,12 @@ pub(crate) struct BillingSection {
     pub(crate) url: Option<String>,
     /// The BTCPay store id.
     pub(crate) store: String,
-    /// The currency of plan prices.
+    /// The currency in which the subscription plans are priced.
     pub(crate) currency: String,
-    /// File with an API key that may view and create the store's invoices.
+    /// File with a BTCPay API key that may view and create the invoices of the configured store.
     pub(crate) api_key_file: Option<PathBuf>,
-    /// File with the webhook secret. Add a second line to rotate the secret.
+    /// File with the secret that authenticates webhook calls from the BTCPay server. To change the
+    /// secret, add the new secret on a second line.
     pub(crate) webhook_secret_file: Option<PathBuf>,
 }
 

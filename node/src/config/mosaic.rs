@@ -14,19 +14,21 @@ use crate::frontends::{InboxPolicy, StorageLimits, UserPolicy};
 pub(crate) struct MosaicSection {
     /// The listen address for QUIC (UDP) and TCP. Mosaic is disabled if unset.
     pub(crate) listen: Option<SocketAddr>,
-    /// The Mosaic roles that the server provides. Must be the same on every node.
-    pub(crate) roles: BTreeSet<ServerRole>,
-    /// The policy for which users the server hosts. Must be the same on every node.
-    pub(crate) users: UserPolicy,
-    /// Who may read the replies that this server's users receive from people that it does not host.
+    /// The roles of the Mosaic protocol that this server performs: outbox, inbox or encryption.
     /// Must be the same on every node.
+    pub(crate) roles: BTreeSet<ServerRole>,
+    /// Whether the Mosaic server stores records for all users, or only for those that an operator
+    /// has added. Must be the same on every node.
+    pub(crate) users: UserPolicy,
+    /// Controls who may read the Mosaic replies that users of other servers send to this server's
+    /// users. Must be the same on every node.
     pub(crate) inbox: InboxPolicy,
-    /// The public Mosaic URLs of the cluster. Must be the same on every node.
+    /// The public URLs at which Mosaic clients reach the cluster. Must be the same on every node.
     pub(crate) urls: Vec<String>,
-    /// Bootstrap nodes of the BitTorrent DHT. The DHT is not used if empty.
+    /// The hosts that the Mosaic server contacts first to join the BitTorrent distributed hash
+    /// table (DHT). If the list is empty, the DHT is not used.
     pub(crate) dht_bootstrap_nodes: Vec<String>,
-    /// The percentage of the disk that must be full before the Mosaic frontend begins to reject new
-    /// data.
+    /// The Mosaic server rejects new data when this percentage of the disk is full.
     pub(crate) disk_share: u8,
     /// Maximum total size, across the cluster, of the Mosaic data that clients have submitted
     /// anonymously.
@@ -54,7 +56,7 @@ impl Default for MosaicSection {
 }
 
 impl MosaicSection {
-    /// Returns the limits on stored data.
+    /// Returns the limits on how much Mosaic data the server stores, and for how long.
     pub(crate) fn storage_limits(&self) -> StorageLimits {
         StorageLimits {
             disk_percent: self.disk_share,

@@ -10,16 +10,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StorageSection {
-    /// Size of one log segment file.
+    /// The size of each of the files (segments) into which the Raft log is split.
     pub(crate) log_segment_size: Size,
-    /// Size of sled's page cache.
+    /// Size of the page cache of sled, the embedded database that holds the node's applied Raft
+    /// state.
     pub(crate) state_cache_size: Size,
     /// Maximum time that an applied change stays in memory before it is written to the state
     /// database. This limits how much of the Raft log must be replayed at startup.
     #[serde(with = "humantime_serde")]
     pub(crate) checkpoint_age: Duration,
-    /// Maximum age of a shard's Raft snapshot. An older snapshot is replaced if the shard's data
-    /// has changed.
+    /// The age at which a shard replaces its Raft snapshot with a new one, if the shard's data has
+    /// changed.
     #[serde(with = "humantime_serde")]
     pub(crate) snapshot_age: Duration,
     /// Total size of the Raft log entries that all shards together may write before new snapshots
@@ -43,8 +44,8 @@ pub(crate) struct StorageSection {
 
 impl Default for StorageSection {
     fn default() -> Self {
-        // The default for `state_cache_size` can be small, because frequently used rows are kept in
-        // a separate in-memory layer above sled.
+        // The default page cache of the state database (`state_cache_size`) can be small, because
+        // the node keeps frequently used rows in memory outside that database.
         let checkpoint = CheckpointConfig::default();
         let scrub = ScrubConfig::default();
         Self {

@@ -62,10 +62,10 @@ impl Default for TracesSection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
-    /// Human-readable text, colored on a terminal.
+    /// Log lines are human-readable text, which is colored on a terminal.
     #[default]
     Text,
-    /// One JSON object per line.
+    /// Each log line is one JSON object.
     Json,
 }
 

@@ -17,17 +17,20 @@ use crate::{cluster_id, data_dir::DataDir};
 const MAX_SHARDS: u16 = 256;
 /// Maximum number of worker threads. A higher value is almost certainly a mistake.
 const MAX_WORKER_THREADS: u16 = 1024;
-/// Minimum of `cluster.replace-after`. With less, an ordinary restart would move replicas.
+/// The smallest allowed value of `cluster.replace-after`. With a shorter time, an ordinary restart
+/// of a node would cause its replicas to be recreated on other nodes.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
-/// Allowed replica counts. An even count tolerates no more failures than the odd count below it. 1
-/// is for evaluation.
+/// The allowed numbers of replicas per shard. Even numbers are excluded, because they tolerate no
+/// more failures than the next lower odd number. A single replica is meant for evaluation only.
 const VALID_REPLICA_COUNTS: [u8; 3] = [1, 3, 5];
 /// The minimum and maximum size of a Raft log segment file. With smaller segments, the node would
 /// start new files too often. With larger segments, disk space would be freed too late.
 const SEGMENT_SIZE_RANGE: [Size; 2] = [Size::mib(1), Size::mib(1024)];
-/// Minimum page cache size at which sled performs acceptably.
+/// The smallest allowed page cache of the state database (sled). With a smaller cache, the database
+/// is too slow.
 const MIN_CACHE_SIZE: Size = Size::mib(1);
-/// Minimum client memory budget, enough for several maximum-size responses.
+/// The smallest allowed value of `client.max-memory`. It is enough for several responses of the
+/// maximum size.
 const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64);
 /// The largest allowed value of `mosaic.anonymous-retention`: 10 years. This is short enough that
 /// timers cannot overflow, and longer than any operator needs.
@@ -50,28 +53,28 @@ const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ValidationError {
-    /// The cluster id is not 32 hexadecimal digits.
+    /// The value of `cluster.id` is not 32 hexadecimal digits.
     #[error(
         "`cluster.id` must be 32 hexadecimal digits; copy it from the cluster.toml created by \
          `heliograph init-tls`"
     )]
     ClusterId,
-    /// A node id is zero.
+    /// A node id in the configuration is 0, but node ids start at 1.
     #[error("`{key}` must be from 1 to 65535")]
     NodeIdZero {
         /// The configuration key.
         key: &'static str,
     },
-    /// Two members share an id.
+    /// Two entries of `cluster.members` have the same node id.
     #[error("`cluster.members` lists node {id} twice; node ids must be unique")]
     DuplicateMember {
-        /// The duplicate node id.
+        /// The node id that appears twice in `cluster.members`.
         id: u16,
     },
-    /// Two members share an address.
+    /// Two entries of `cluster.members` have the same address.
     #[error("`cluster.members` lists the address {address} twice; addresses must be unique")]
     DuplicateAddress {
-        /// The duplicate address.
+        /// The address that appears twice in `cluster.members`.
         address: String,
     },
     /// A member's address is not host:port.
@@ -79,132 +82,138 @@ pub(crate) enum ValidationError {
         "`cluster.members`: \"{address}\" is not an address; write host:port, for example relay-1.example.org:7400"
     )]
     InvalidAddress {
-        /// The invalid address.
+        /// The address in `cluster.members` that is not of the form `host:port`.
         address: String,
     },
-    /// This node is not an initial member, has not joined, and has no join token.
+    /// This node cannot become part of the cluster. It is not listed in `cluster.members`, has not
+    /// joined before, and has no token for joining.
     #[error(
         "`node.id` is {id}, which is not in `cluster.members`; to join the cluster, set \
          `node.join-token-file` to a file with the token printed by `heliograph cluster join`"
     )]
     NotMember {
-        /// The configured node id.
+        /// The value of `node.id`, which is missing from `cluster.members`.
         id: u16,
     },
-    /// The number of threads is out of range.
+    /// The value of `node.worker-threads` is outside the allowed range.
     #[error(
         "`node.worker-threads` must be from 1 to {MAX_WORKER_THREADS}; omit it to use one \
          thread per CPU"
     )]
     WorkerThreads,
-    /// The number of shards is out of range.
+    /// The value of `cluster.shards` is outside the allowed range.
     #[error("`cluster.shards` must be from 1 to {MAX_SHARDS}")]
     Shards,
     /// The replica count is not 1, 3 or 5.
     #[error("`cluster.replicas` must be 1, 3 or 5")]
     Replicas,
-    /// The replacement delay is so short that a restart would trigger it.
+    /// `cluster.replace-after` is so short that restarting a node would cause its replicas to be
+    /// recreated on other nodes.
     #[error(
         "`cluster.replace-after` must be at least \"10s\", so that a restarting node is not \
          replaced"
     )]
     ReplaceAfter,
-    /// There are fewer members than replicas.
+    /// `cluster.members` lists fewer nodes than the number of replicas in `cluster.replicas`.
     #[error(
         "`cluster.replicas` is {replicas}, but `cluster.members` lists only {members} nodes; \
          add members or reduce the replica count"
     )]
     TooFewMembers {
-        /// The configured replica count.
+        /// The value of `cluster.replicas`.
         replicas: u8,
         /// The number of configured members.
         members: usize,
     },
-    /// TLS is disabled on a non-loopback address.
+    /// TLS is disabled for clients, but the node listens on an address that other machines can
+    /// reach.
     #[error(
         "`client.tls` is \"off\", but `client.listen` is {listen}, which is not loopback, so \
          API keys would be sent unencrypted; listen on 127.0.0.1, or enable TLS with \
          `client.certificate-file` and `client.private-key-file`"
     )]
     PlainHttp {
-        /// The configured listen address.
+        /// The value of `client.listen`, which is not a loopback address.
         listen: SocketAddr,
     },
-    /// TLS is enabled, but the certificate or private key is not configured.
+    /// TLS is enabled for clients, but the configuration lacks the certificate file or the private
+    /// key file.
     #[error(
         "`{key}` is missing; it is required for TLS (to test on loopback without TLS, set \
          `client.tls = \"off\"`)"
     )]
     MissingCertificate {
-        /// The configuration key.
+        /// The missing configuration key, which should name the certificate file or the private key
+        /// file.
         key: &'static str,
     },
-    /// A configured file is missing or unreadable.
+    /// A file that the configuration refers to is missing or unreadable.
     #[error("`{key}` is set to {path}, which is not a readable file")]
     UnreadableFile {
-        /// The configuration key.
+        /// The configuration key that refers to the unreadable file.
         key: &'static str,
-        /// The configured path.
+        /// The path of the unreadable file, as configured.
         path: PathBuf,
     },
-    /// A size is out of range.
+    /// A size in the configuration is outside the allowed range.
     #[error("`{key}` must be from {min} to {max}")]
     SizeOutOfRange {
-        /// The configuration key.
+        /// The configuration key whose size is outside the allowed range.
         key: &'static str,
-        /// The smallest valid size.
+        /// The smallest size that the configuration key allows.
         min: Size,
-        /// The largest valid size.
+        /// The largest size that the configuration key allows.
         max: Size,
     },
-    /// A duration is out of range.
+    /// A duration in the configuration is outside the allowed range.
     #[error("`{key}` must be from \"1s\" to \"{max_seconds}s\"")]
     DurationOutOfRange {
         /// The configuration key.
         key: &'static str,
-        /// The longest valid duration, in seconds.
+        /// The longest duration that the configuration key allows, in seconds.
         max_seconds: u64,
     },
-    /// The connection limit is zero.
+    /// `client.max-connections` is 0, so no client could connect.
     #[error("`client.max-connections` must be at least 1")]
     Connections,
-    /// A percentage is out of range.
+    /// A percentage in the configuration is outside the allowed range.
     #[error("`{key}` is {value}, but must be a percentage from {min} to 100")]
     PercentOutOfRange {
         /// The configuration key.
         key: &'static str,
-        /// The percentage that the configuration sets.
+        /// The configured percentage, which is outside the allowed range.
         value: u8,
-        /// The smallest percentage that the configuration key allows.
+        /// The lower limit of the allowed range for the configured percentage.
         min: u8,
     },
-    /// An ACME name is not a fully qualified DNS name.
+    /// An entry of `acme.names` is not a fully qualified DNS name.
     #[error("`acme.names` must be DNS names such as \"relay.example.org\"")]
     AcmeNames,
-    /// The trace collector URL is not HTTP or HTTPS.
+    /// `traces.collector-url` is not an HTTP or HTTPS URL.
     #[error(
         "`traces.collector-url` must begin with \"http://\" or \"https://\", as in \"http://127.0.0.1:4318\""
     )]
     CollectorUrl,
-    /// The trace sampling ratio is out of range.
+    /// `traces.sample-ratio`, the fraction of messages to trace, is not between 0 and 1.
     #[error("`traces.sample-ratio` must be between 0 and 1 (the fraction of messages to trace)")]
     TracesRatio,
-    /// The ACME directory URL is not HTTPS.
+    /// `acme.directory`, the URL of the ACME server, does not use HTTPS.
     #[error("`acme.directory` must begin with \"https://\"")]
     AcmeDirectory,
-    /// ACME is combined with a certificate file or with disabled TLS.
+    /// The configuration enables ACME, but also sets its own certificate files or disables TLS.
     #[error("`acme.names` and `{key}` are both set, but cannot be combined; remove one of them")]
     AcmeConflict {
-        /// The key that conflicts with `acme.names`.
+        /// The configuration key that cannot be combined with `acme.names`.
         key: &'static str,
     },
-    /// TURN servers are configured without a secret, so anyone could relay traffic through them.
+    /// `calls.turn-urls` is set without `calls.turn-secret-file`. Without a secret, anyone could
+    /// relay traffic through the TURN servers.
     #[error(
         "`calls.turn-urls` requires `calls.turn-secret-file`, which must contain coturn's \
          static-auth-secret"
     )]
     MissingTurnSecret,
-    /// The list of Mosaic roles is empty.
+    /// Mosaic is enabled, but `mosaic.roles` is empty.
     #[error(
         "`mosaic.roles` must include at least one of outbox, inbox and encryption; to disable \
          Mosaic, remove `mosaic.listen`"
@@ -217,16 +226,17 @@ pub(crate) enum ValidationError {
          `mosaic.users = \"allowlist\"`, or remove \"outbox\" from `mosaic.roles`"
     )]
     MosaicInbox,
-    /// A Mosaic URL is invalid, or the URLs are too long to publish.
+    /// An entry of `mosaic.urls` is invalid, or the total length of the URLs exceeds what the
+    /// server can publish.
     #[error(
         "`mosaic.urls` must be URLs such as mosaic://relay.example.org:1320 (or mosaictcp:// or \
          mosaicwss://), with at most {MAX_BOOTSTRAP_BYTES} characters in total"
     )]
     MosaicUrls,
-    /// An initial cluster setting is out of range.
+    /// The configured initial value of a cluster setting is outside the allowed range.
     #[error("`{}.{}` must be {}", section_for_setting(.0.setting), .0.setting, .0.bounds)]
     Limit(SettingError),
-    /// The log level cannot be parsed.
+    /// `log.level` is not a valid log level or log filter.
     #[error(
         "`log.level` is not a valid filter; use a level (error, warn, info, debug, trace) or \
          per-module levels such as \"info,heliograph_cluster=debug\""
@@ -234,7 +244,8 @@ pub(crate) enum ValidationError {
     LogLevel,
 }
 
-/// Returns the configuration section that holds the initial value of a cluster setting.
+/// Returns the section of the configuration file, such as `limits`, that holds the initial value of
+/// the cluster setting `setting`.
 fn section_for_setting(setting: &str) -> &'static str {
     match setting {
         "timestamp-skew" => "client",
@@ -428,7 +439,8 @@ fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {
 
 fn validate_acme(config: &Config) -> Result<(), ValidationError> {
     let (acme, client) = (&config.acme, &config.client);
-    // Reject IP addresses and single-label names, which are not public DNS names.
+    // Each entry of `acme.names` must be a public DNS name. Reject IP addresses and names without a
+    // dot.
     let is_name =
         |name: &String| is_host(name) && name.contains('.') && name.parse::<IpAddr>().is_err();
     if !acme.names.iter().all(is_name) {

@@ -12,16 +12,17 @@ use crate::clock::SECS_PER_DAY;
 
 /// Lifetime of a CA, in days. It is long because replacing a CA affects every node.
 const CA_VALIDITY_DAYS: u64 = 3_650;
-/// Maximum lifetime of a leaf certificate. Common clients reject server certificates valid for more
-/// than 397 days.
+/// Maximum lifetime of a node's certificates, in days. Common TLS clients reject server
+/// certificates that are valid for more than 397 days.
 pub(crate) const LEAF_VALIDITY_DAYS: u64 = 397;
-/// Time by which new certificates are backdated, to tolerate clock skew.
+/// A new certificate's validity starts this long before the current time, so that machines whose
+/// clocks are behind accept it.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 
 /// A certificate and its private key, in PEM format.
 #[derive(Clone)]
 pub(crate) struct CertifiedKeyPem {
-    /// The PEM-encoded certificate.
+    /// The X.509 certificate, in PEM format.
     pub(crate) certificate: String,
     /// The PEM-encoded private key.
     pub(crate) key: String,
@@ -32,7 +33,7 @@ pub(crate) struct CertifiedKeyPem {
 pub(crate) struct Validity {
     /// The start of the validity period, as time since the Unix epoch.
     pub(crate) start: Duration,
-    /// The length of the validity period, in days.
+    /// Number of days for which the certificate is valid.
     pub(crate) days: u64,
 }
 
@@ -45,7 +46,8 @@ impl From<Duration> for Validity {
 /// A certificate authority.
 pub(crate) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
-    /// The CA's expiry, as time since the Unix epoch. Certificates that it signs expire no later.
+    /// The time at which the CA expires, as time since the Unix epoch. No certificate that the CA
+    /// signs is valid beyond this time.
     not_after: Duration,
 }
 
@@ -68,8 +70,8 @@ impl CertificateAuthority {
         Ok((Self::load(&pair)?, pair))
     }
 
-    /// Loads an existing CA. Uses the first certificate in the PEM text, which may also contain a
-    /// previous CA.
+    /// Loads an existing CA from its PEM certificate and key. The PEM text may also contain older
+    /// CAs, so only its first certificate is used.
     pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
         let key = KeyPair::from_pem(&pair.key)?;
         let not_after = certificate::earliest_expiry(

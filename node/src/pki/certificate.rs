@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-/// Number of days before expiry at which warnings start. Leaves time for a manual renewal, even
-/// during holidays.
+/// Number of days before a certificate expires at which warnings start. This gives an operator
+/// enough time to renew the certificate manually, even during holidays.
 pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
 /// The line that ends each certificate in a PEM file.

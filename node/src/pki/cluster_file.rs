@@ -48,7 +48,7 @@ struct RawMember {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ClusterFileError {
-    /// The file does not have the format that `init-tls` writes.
+    /// `cluster.toml` does not have the format that `heliograph init-tls` writes.
     #[error("not a valid cluster.toml from `heliograph init-tls`")]
     Parse(#[from] toml::de::Error),
     /// The cluster id is not 32 hexadecimal digits.
@@ -85,8 +85,8 @@ impl ClusterFile {
         toml::to_string(&file).expect("strings and integers always serialize to TOML")
     }
 
-    /// Returns a complete configuration file for a node on its own machine. Certificate paths are
-    /// relative to that file.
+    /// Returns the text of a complete configuration file for node `id`, assuming that the node has
+    /// its own machine. Certificate paths are relative to the configuration file.
     pub(crate) fn node_config(&self, id: u16, has_admin_token: bool) -> String {
         let is_initial_member = self.members.iter().any(|(member, _)| *member == id);
         let join_token_line =
@@ -127,7 +127,8 @@ impl From<&Config> for ClusterFile {
     }
 }
 
-/// Returns the peer address of `node`: its first host and the default peer port.
+/// Returns the address at which other nodes reach `node`: its first host name, with the default
+/// port for connections between nodes.
 pub(crate) fn peer_address(node: &NodeSpec) -> String {
     let host = node.hosts.first().map_or("localhost", String::as_str);
     if host.contains(':') {

@@ -1,8 +1,9 @@
-//! Certificate authorities and certificates of a cluster.
+//! Certificate authorities (CAs) and certificates of a cluster.
 //!
-//! A cluster has two CAs, so that a client listener's certificate can never authenticate a node.
-//! The *cluster CA* signs node certificates for mutual TLS between peers. The *client CA* signs
-//! server certificates for clusters without a public DNS name.
+//! A cluster has two CAs. The *cluster CA* signs the certificates for mutual TLS between nodes. The
+//! *client CA* signs the certificates that nodes present to clients, if the cluster has no public
+//! DNS name. Because the CAs are separate, a certificate for serving clients can never authenticate
+//! a node.
 
 pub(crate) mod ca;
 pub(crate) mod certificate;

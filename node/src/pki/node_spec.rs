@@ -9,20 +9,21 @@ use crate::config::is_host;
 pub(crate) struct NodeSpec {
     /// The node's id.
     pub(crate) id: u16,
-    /// The node's host names or IP addresses. The list is never empty.
+    /// The host names or IP addresses to include in the node's certificate. The list is never
+    /// empty.
     pub(crate) hosts: Vec<String>,
 }
 
 /// An error in parsing a [`NodeSpec`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeSpecError {
-    /// The `=` between the id and the hosts is missing.
+    /// The text is not of the form `ID=HOST`, because it has no `=`.
     #[error("expected ID=HOST, for example 1=relay-1.example.org")]
     MissingSeparator,
-    /// The id is not a number from 1 to 65535.
+    /// The node id in `ID=HOST` is not a number from 1 to 65535.
     #[error("the node id before '=' must be a number from 1 to 65535")]
     InvalidId,
-    /// A host name is empty or has white space, a slash or a port.
+    /// A host name in `ID=HOST` is empty, or contains white space, a slash or a port.
     #[error("each host must be a plain name or IP address, without port or scheme")]
     InvalidHost,
 }

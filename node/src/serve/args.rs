@@ -18,7 +18,8 @@ pub(crate) struct ServeArgs {
     /// Validate the configuration and the files it references, then exit
     #[arg(long)]
     pub(crate) check: bool,
-    /// Shut down when standard input is closed (used by `dev` so that no node outlives it)
+    /// Shut down when standard input is closed; `heliograph dev` uses this so that its nodes stop
+    /// when it exits
     #[arg(long, hide = true)]
     pub(crate) until_stdin_ends: bool,
 }

@@ -25,7 +25,7 @@ use crate::{
     telemetry::metrics::CERTIFICATE_EXPIRY_TIME,
 };
 
-/// Interval between log warnings about certificates that expire soon.
+/// Interval at which the node repeats its log warning about certificates that expire soon.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(SECS_PER_DAY);
 /// The interval at which the node checks that it has a valid client certificate.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,9 +53,10 @@ pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
 /// Tracks the expiry times of the node's certificates.
 #[derive(Debug, Default)]
 pub(super) struct CertificateMonitor {
-    /// Expiry times of the certificates most recently read from files.
+    /// The expiry times of the node's certificates, as of the last time that their files were read.
     read: Mutex<Vec<CertificateExpiry>>,
-    /// The source of the client certificate, or `None` if ACME is not used.
+    /// The ACME component that obtains the certificate that the node presents to clients. `None` if
+    /// ACME is not used.
     acme: Option<AcmeFrontend>,
 }
 
@@ -64,7 +65,7 @@ impl CertificateMonitor {
         Self { read: Mutex::default(), acme }
     }
 
-    /// Reads the expiry times of the configured certificate files.
+    /// Reads the node's certificate files, and updates the stored expiry times and their metrics.
     pub(super) fn read(&self, config: &Config) -> anyhow::Result<()> {
         let mut expiries = Vec::new();
         for (kind, path) in certificate_files(config) {
@@ -112,7 +113,8 @@ impl CertificateMonitor {
         self.read(config).or_exit(ExitReason::Configuration)
     }
 
-    /// Returns the expiry times of all certificates, including the one from ACME.
+    /// Returns the expiry times of all of the node's certificates, including the certificate
+    /// obtained with ACME.
     pub(super) fn expiries(&self) -> Vec<CertificateExpiry> {
         let issued = self.acme.as_ref().and_then(|acme| *acme.expiry().borrow());
         let issued = issued.map(|not_after| CertificateExpiry { kind: Kind::Acme, not_after });
@@ -124,7 +126,8 @@ impl CertificateMonitor {
         self.acme.as_ref().is_some_and(|acme| acme.expiry().borrow().is_none())
     }
 
-    /// Raises or clears the alarm for the client certificate. `now` is in Unix seconds.
+    /// Raises an alarm if the certificate that the node presents to clients is missing or expired.
+    /// Otherwise clears the alarm. `now` is in Unix seconds.
     fn update_alarm(&self, alarms: &Alarms, uptime: Duration, now: u64) {
         let is_expired = |certificate: &CertificateExpiry| {
             matches!(certificate.kind, Kind::Client | Kind::Acme) && certificate.not_after <= now
@@ -138,7 +141,8 @@ impl CertificateMonitor {
         }
     }
 
-    /// Keeps the alarm up to date and warns daily of certificates that expire soon.
+    /// Monitors the node's certificates until shutdown. Raises or clears the alarm for a missing or
+    /// expired certificate, and logs a daily warning about certificates that expire soon.
     pub(super) async fn run(self: Arc<Self>, alarms: Alarms, shutdown: CancellationToken) {
         let (started, mut alarm_ticks) = (Instant::now(), tokio::time::interval(ALARM_INTERVAL));
         alarm_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

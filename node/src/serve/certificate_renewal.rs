@@ -28,13 +28,14 @@ use crate::{
 
 /// File in the data directory that holds the renewed certificate and its private key.
 const RENEWED_CERT_FILE: &str = "node.pem";
-/// A certificate is renewed in the last third of its lifetime, which leaves months to fix a failing
-/// renewal.
+/// The node renews its certificate when it expires within this many seconds, which is a third of
+/// its lifetime. If renewal fails, the operator then has months to fix the problem.
 const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
-/// Interval at which the node checks whether its certificate must be renewed or its certificate
-/// files have changed. The node also checks whenever the CA stored in the cluster changes.
+/// Interval at which the node checks whether its certificate must be renewed, and whether its
+/// certificate files have changed. The node also makes these checks whenever the CA stored in the
+/// cluster changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay between attempts to watch the stored CA.
+/// Delay before the node tries again to watch for changes to the CA that is stored in the cluster.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for reading the stored CA from the cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,8 +90,8 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
     }
 }
 
-/// Returns the certificate and key files with their modification times. The node certificate comes
-/// first.
+/// Returns the paths of the node's certificate and key files, each with its modification time. The
+/// first entry is the certificate for connections between nodes.
 fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
     let [certificate, key] = peer_certificate_files(config);
     let client = [&config.client.certificate_file, &config.client.private_key_file];
@@ -100,7 +101,8 @@ fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
     files.map(|path| (path.clone(), mtime(&path))).collect()
 }
 
-/// Renews the certificate at `current` if it expires soon. Returns `true` if a new one was written.
+/// Renews the node's certificate, whose file is at `current`, if it expires soon. Returns `true` if
+/// a new certificate was written.
 async fn renew_if_due(
     config: &Config,
     current: &Path,
@@ -130,8 +132,9 @@ async fn renew_if_due(
     let signed = ca::CertificateAuthority::load(&CertifiedKeyPem { certificate, key })
         .and_then(|ca| ca.sign_node(name, validity))
         .context("cannot sign a certificate with the CA stored in the cluster")?;
-    // A certificate cannot be valid for longer than its CA. If the CA expires soon, the new
-    // certificate gains less than a day, so keep the current one.
+    // Keep the current certificate if the new certificate would expire less than a day later. That
+    // happens when the CA expires soon, because a certificate cannot be valid for longer than its
+    // CA.
     if certificate::earliest_expiry(signed.certificate.as_bytes())? < not_after + SECS_PER_DAY {
         return Ok(false);
     }

@@ -1,4 +1,5 @@
-//! Opens a node's stores and network, and maps each failure to an exit code.
+//! Opens a node's on-disk storage and its connections to other nodes. Each possible failure is
+//! given a process exit code.
 
 use std::{fs, io::ErrorKind, panic, path::Path, sync::Arc, thread, time::Duration};
 
@@ -32,7 +33,8 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     frontends::validate_config(config)
 }
 
-/// Loads the node's TLS identity and checks that it matches the configured node and cluster.
+/// Loads the certificate and key with which this node authenticates to other nodes. Checks that the
+/// certificate matches the configured node id and cluster id.
 pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
     let read = |key: &str, path: &Path| {
         fs::read(path)
@@ -100,8 +102,8 @@ pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stor
 
 /// Opens the state database and the Raft log in parallel, because opening each can be slow.
 ///
-/// The state database records which entries the log must contain. Nothing is written to the log
-/// until that information is available.
+/// The state database records which entries the Raft log must contain. Nothing is written to the
+/// log until that record has been read.
 fn open_state_and_log(
     config: &StorageSection,
     dir: &DataDir,
@@ -155,7 +157,7 @@ fn open_state(
     Ok(state)
 }
 
-/// Opens the storage keys of a stopped node without modifying the directory.
+/// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
 pub(crate) fn open_keyring_read_only(dir: &Path) -> Result<Keyring, ExitError> {
     Keyring::inspect(dir, Box::new(fill_random))
         .context("cannot read the storage keys")
@@ -166,7 +168,8 @@ fn fill_random(bytes: &mut [u8]) {
     getrandom::fill(bytes).expect("the OS random number generator is available after boot");
 }
 
-/// Opens the storage keys in `dir` and generates a new key for this run of the process.
+/// Opens the keys in `dir` that encrypt data on disk. Also generates a new key, which this process
+/// uses for the data that it writes.
 pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
     let now_ms = Env::system().clock.wall_ms();
     Keyring::open(dir, Box::new(fill_random), now_ms)
@@ -180,7 +183,7 @@ pub(super) fn is_transient_bind_error(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable)
 }
 
-/// Binds the listen address for peer connections.
+/// Binds the address on which this node accepts connections from other nodes.
 pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNetwork>, ExitError> {
     let listen = config.peer.listen;
     let quic = QuicConfig {
@@ -224,7 +227,8 @@ fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
         .or_exit(ExitReason::Configuration)
 }
 
-/// Builds the cluster crate's configuration from the node configuration.
+/// Builds the configuration for `heliograph_cluster` from the values in the node's configuration
+/// file.
 pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
     let cluster_id = ClusterFile::from(config).cluster_id;
     let members = config.cluster.members.iter().map(|member| cluster::InitialMember {
@@ -273,12 +277,14 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     }
 }
 
-/// Returns the TLS settings of the admin listener. Plaintext is used only on loopback.
+/// Returns the TLS settings of the admin API. TLS is disabled only if the API listens on a loopback
+/// address.
 pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
     match client_security(config, acme) {
         _ if config.admin.listen.ip().is_loopback() => Security::Plaintext,
-        // Clients use no TLS, or use an ACME certificate that may not be issued yet. Serve the
-        // admin API with the certificate for connections between nodes, which is always available.
+        // The admin API needs a TLS certificate, but cannot share the certificate for clients:
+        // either clients use no TLS, or ACME may not have issued it yet. Use the certificate for
+        // connections between nodes, which is always available.
         Security::Plaintext | Security::Acme(_) => {
             let [certificate, key] =
                 certificate_renewal::peer_certificate_files(config).map(PemSource::File);
@@ -297,8 +303,8 @@ pub(super) struct ShutdownBudget {
     /// Time allowed for transferring this node's Raft leaderships to other nodes. A transfer takes
     /// milliseconds, unless the new leader's log is behind.
     pub(super) leadership_transfer: Duration,
-    /// Time allowed for load balancers to notice that the node is no longer ready. WebSocket
-    /// connections are closed during the same period.
+    /// Time allowed during shutdown for load balancers to notice that the node's readiness check
+    /// fails. The node closes its WebSocket connections during the same period.
     pub(super) readiness_propagation: Duration,
     /// The period over which the node gradually closes its WebSocket connections. With the default
     /// shutdown timeout and 50,000 connections, 10,000 clients per second reconnect to other nodes.

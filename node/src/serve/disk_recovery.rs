@@ -1,8 +1,9 @@
 //! Recovery from disk failures.
 //!
-//! After a write error, neither the process's memory nor the kernel's page cache can be trusted to
-//! match the disk. Once the disk is healthy, the process restarts itself with `exec`, so a
-//! supervisor sees no crash. Reopening the stores rewrites data that may not have reached the disk.
+//! After a write error, the data in the process's memory and in the kernel's page cache may differ
+//! from the data on disk. When the disk works again, the process therefore restarts itself. It uses
+//! `exec`, so that a service manager does not see a crash. At startup, the node writes again any
+//! data that may not have reached the disk.
 
 use std::{
     fs,
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// Delay between a disk failure and the first test of whether the disk works again. It is long
-/// enough for a temporary error to end, such as a switch to another path to network storage.
+/// enough for a temporary error to end, such as a failover of network storage.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum delay between tests of a failed disk. It limits how long the node takes to notice that
 /// the disk works again.
@@ -34,7 +35,8 @@ const RESTART_COUNT_RESET_AFTER: Duration = Duration::from_secs(600);
 /// Size of the file that is written to test the disk. It is large enough that the file system must
 /// use data blocks, and cannot store the content in the inode.
 const PROBE_BYTES: usize = 64 << 10;
-/// Name of the probe file in the data directory.
+/// Name of the file that the node writes in its data directory to test whether a failed disk works
+/// again.
 const PROBE_FILE: &str = "probe";
 /// The environment variable that tells a restarted process how many times in a row the node has
 /// restarted after a disk failure.

@@ -1,5 +1,6 @@
-//! Reports configured values that differ from the values that the cluster actually uses. A running
-//! node reports each difference as an alarm, in the log and in a metric.
+//! Reports the values in a node's configuration that differ from the values that the cluster
+//! actually uses. A running node raises an alarm for these differences, logs them, and counts them
+//! in a metric.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -23,7 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// wrong. The wait is limited so that a node that never becomes ready still reports differences.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Compares the configuration with the cluster's metadata whenever that changes.
+/// Compares the node's configuration with the settings in the cluster's metadata, and reports the
+/// differences. Repeats the comparison whenever the metadata changes.
 pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
     let data_dir = config.node.data_dir.clone();
     let loaded = tokio::task::spawn_blocking(move || EffectiveConfig::load(&data_dir)).await;

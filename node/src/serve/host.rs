@@ -1,4 +1,5 @@
-//! Host information for the cluster status: version, disk usage and certificates.
+//! Provides the information about this node that the cluster status shows: software version, disk
+//! usage and certificate expiry.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,7 +10,7 @@ use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
 
 use super::certificate_reload::CertificateMonitor;
 
-/// Provides status information about this process and its data directory.
+/// Provides this node's software version, disk usage and certificate expiry for the cluster status.
 #[derive(Debug)]
 pub(super) struct LocalHost {
     data_dir: PathBuf,
@@ -47,12 +48,13 @@ impl Host for LocalHost {
     }
 }
 
-/// Returns the total size of the files in `dir`. Log segments are preallocated, so this equals
-/// their disk usage.
+/// Returns the total size of the files in `dir`. For the Raft log, this equals the disk space used,
+/// because the space for log files is allocated in advance.
 fn dir_size(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
-        // A file may be deleted between listing it and reading its metadata.
+        // Count a file as 0 bytes if its size cannot be read, because it may have been deleted
+        // after the directory was listed.
         bytes += entry?.metadata().map_or(0, |metadata| metadata.len());
     }
     Ok(bytes)

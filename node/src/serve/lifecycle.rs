@@ -33,14 +33,15 @@ const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// complete anyway. The first node of a cluster cannot become ready without its peers, which may be
 /// started only after it.
 const WARNINGS_BEFORE_NOTIFY_READY: u32 = 3;
-/// Shutdown timeout after a failure. Accepted messages do not depend on a clean shutdown.
+/// Maximum time for shutting down after the node has failed. It can be short, because accepted
+/// messages are safe even without a clean shutdown.
 const FAILURE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An error in the node's lifecycle.
+/// An error that interrupts the node's graceful shutdown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum LifecycleError {
-    /// A second signal arrived during shutdown.
+    /// The node received a second shutdown signal before its graceful shutdown had finished.
     #[error("shutdown aborted by a second signal")]
     Interrupted,
 }
@@ -56,7 +57,7 @@ struct RunningNode {
     /// node shuts down.
     shutdown: CancellationToken,
     metrics_task: JoinHandle<()>,
-    /// The task that exports traces to the collector.
+    /// The task that sends message traces to the OpenTelemetry collector, if tracing is enabled.
     trace_exporter: Option<JoinHandle<()>>,
     /// Keeps the data directory locked while any component may write to it.
     _data_dir: Arc<DataDir>,
@@ -65,25 +66,26 @@ struct RunningNode {
 /// Maximum time to wait for pending traces to be exported during shutdown.
 const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason that the node stopped serving.
+/// The reason why the node's main loop ended and the node stopped serving requests.
 enum StopCause {
-    /// A signal or the parent process's exit requested a shutdown.
+    /// The node must shut down, because it received a signal or its parent process exited.
     ShutdownRequested,
-    /// The node failed.
+    /// The node stopped because of the given fatal error.
     Failed(NodeFailure),
-    /// The disk failed and has recovered.
+    /// The disk failed and now works again, so the process must restart.
     DiskRecovered {
         /// How many times in a row the node has already restarted after a disk failure.
         restarts: u32,
     },
 }
 
-/// The action that the process takes after the node stops.
+/// Whether the process exits or restarts itself after the node has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExitAction {
-    /// Exit the process.
+    /// The process exits without restarting.
     Exit,
-    /// Restart with `exec`, because in-memory state cannot be trusted after a disk error.
+    /// The process restarts itself with `exec`, because its data in memory may not match the disk
+    /// after a disk error.
     Reexec {
         /// How many times in a row the node has already restarted after a disk failure.
         restarts: u32,
@@ -99,7 +101,7 @@ pub(super) async fn run(
 ) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let running = tokio::select! {
-        biased; // Stop starting the node if a shutdown is requested.
+        biased; // If a shutdown is requested while the node is still starting, cancel the startup and exit.
         () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
@@ -122,8 +124,8 @@ pub(super) async fn run(
         StopCause::DiskRecovered { restarts } => {
             tracing::info!("disk recovered, restarting");
             running.shutdown.cancel();
-            // Wait for the server to stop before stopping the node. A stopping server sends its
-            // clients to other nodes, which serve them while this process restarts.
+            // Stop the server for clients before stopping the Raft node. While it stops, the server
+            // redirects its clients to other nodes, which serve them during this restart.
             let close = async {
                 running.server.stopped().await;
                 running.node.shutdown(Duration::ZERO).await;
@@ -217,7 +219,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     })
 }
 
-/// Runs the main loop, which handles signals, drains, certificate renewal and readiness reporting.
+/// Runs the node's main loop. The loop handles signals and requests to drain the node, reloads
+/// renewed certificates, and reports when the node is ready.
 async fn serve(
     running: &RunningNode,
     config: &Config,
@@ -237,8 +240,8 @@ async fn serve(
     let mut drain = None;
     loop {
         tokio::select! {
-            // If several events are ready, handle a shutdown signal first. Handle a failure of the
-            // node before reporting that the node is ready.
+            // Check the events in the order listed. A shutdown signal is then handled before all
+            // other events, and a failed node is never reported as ready.
             biased;
             event = signals.recv() => match event {
                 SignalEvent::Shutdown => return StopCause::ShutdownRequested,
@@ -311,7 +314,8 @@ async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
 }
 
 impl RunningNode {
-    /// Reloads all certificates for new connections. Existing connections stay open.
+    /// Reloads the node's TLS certificates. New connections use the reloaded certificates, and
+    /// existing connections stay open.
     fn reload_certificates(&self, config: &Config) {
         match self.certificates.reload(config, &self.network, &self.server) {
             Ok(()) => tracing::info!("reloaded certificates"),
@@ -370,7 +374,7 @@ async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&Cancel
 /// Runs `future`. Returns `None` if a shutdown signal arrives first.
 async fn unless_interrupted(signals: &mut Signals, future: impl Future<Output = ()>) -> Option<()> {
     tokio::select! {
-        biased; // A second shutdown signal aborts the graceful shutdown.
+        biased; // Check for a further shutdown signal first, because such a signal aborts the graceful shutdown.
         () = wait_for_shutdown_request(signals, None) => None,
         () = future => Some(()),
     }

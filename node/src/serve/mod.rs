@@ -49,7 +49,7 @@ pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     config::load(path, environment).or_exit(ExitReason::Configuration)
 }
 
-/// Prints a warning to standard error for each deprecated name in the configuration.
+/// Prints a warning to standard error for each deprecated key or value that the configuration uses.
 pub(crate) fn print_deprecations(config: &Config) {
     for deprecation in &config.deprecations {
         eprintln!("warning: {deprecation}");

@@ -20,15 +20,18 @@ use crate::{
 /// Number of file descriptors reserved for the basic needs of the process: standard streams, the
 /// Tokio runtime, signals, the lock file, certificate reloads and directory scans.
 const BASE_DESCRIPTORS: u64 = 32;
-/// Minimum number of client connections that a node must be able to accept.
+/// The open file limit must allow at least this many client connections, or the node does not
+/// start.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
-/// Memory used by an idle connection: typically 10 KiB plus a partial TLS record.
+/// Estimated memory that an idle client connection uses: typically 10 KiB, plus a buffer for a
+/// partly received TLS record.
 const CONNECTION_BYTES: u64 = 16 << 10;
 /// The available memory is divided by this number to get two limits: 25% for client buffers, and
 /// 25% for idle connections. The rest is for recent Raft log entries, application state and
 /// replication.
 const CLIENT_MEMORY_DIVISOR: u64 = 4;
-/// Minimum client memory budget. With less, the node would reject every request as overloaded.
+/// The smallest amount of memory that the node reserves for serving clients. With less, the node
+/// would reject every request as overloaded.
 const MIN_CLIENT_MEMORY_BYTES: u64 = server::MIN_MEMORY_BYTES as u64;
 
 /// Error returned when the file descriptor limit is too low.

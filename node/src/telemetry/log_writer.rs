@@ -37,7 +37,8 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Starts the thread that writes to `output`. The thread runs until the process exits.
+    /// Starts the thread that writes queued log lines to `output`. The thread runs until the
+    /// process exits.
     pub(super) fn spawn(output: impl io::Write + Send + 'static) -> Arc<Self> {
         let writer = Arc::new(Self::default());
         let shared = Arc::clone(&writer);

@@ -24,7 +24,7 @@ pub(crate) const KEY_ROTATION_INTERVAL: &str = "heliograph_node_key_rotation_int
 /// Counter of trace spans that were dropped instead of exported.
 pub(crate) const SPANS_DROPPED_TOTAL: &str = "heliograph_node_spans_dropped_total";
 
-/// Descriptions and labels of this crate's metrics.
+/// The help texts and labels of the Prometheus metrics that this crate exports.
 const METRICS: MetricSet = MetricSet {
     counters: &[(
         SPANS_DROPPED_TOTAL,
@@ -50,7 +50,8 @@ const METRICS: MetricSet = MetricSet {
     ],
 };
 
-/// Builds a `MetricSet` from a crate's `metrics` module.
+/// Collects the counters, gauges and histograms that a crate declares in its `metrics` module into
+/// a `MetricSet`.
 macro_rules! metric_set {
     ($krate:ident, $labels:expr) => {
         MetricSet {
@@ -62,8 +63,8 @@ macro_rules! metric_set {
     };
 }
 
-/// Describes and initializes all metrics, and sets the constant gauges. Frontends register their
-/// own metrics.
+/// Registers the help text and initial value of each metric, and sets the gauges whose values never
+/// change. The protocol frontends register their own metrics.
 pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration) {
     use {
         heliograph_cluster as cluster, heliograph_storage as storage,

@@ -27,8 +27,8 @@ const DURATION_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
-/// Histogram buckets for long waits in seconds, from a radio packet's airtime to the maximum wait
-/// of one day.
+/// Histogram buckets for long durations, in seconds. They range from the time to transmit one radio
+/// packet up to one day, the longest that a message waits.
 const LONG_DURATION_BUCKETS: [f64; 13] =
     [1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 10_800.0, 43_200.0, 86_400.0];
 /// Histogram buckets for sizes in bytes, from a small frame to the largest batch.
@@ -52,7 +52,7 @@ const COUNT_BUCKETS: [f64; 11] =
 pub(crate) struct LogLevelHandle(reload::Handle<Targets, Registry>);
 
 impl LogLevelHandle {
-    /// Replaces the log filter with the one in `config`.
+    /// Changes which log lines are written to the filter that `config` specifies.
     pub(crate) fn set(&self, config: &LogSection) {
         let filter = parse_log_filter(&config.level)
             .expect("the configuration was validated when it was loaded");

@@ -30,11 +30,13 @@ use crate::{config::TracesSection, telemetry::metrics};
 
 /// The `tracing` target for the debug log line that is written for each span of a message trace.
 const LOG_TARGET: &str = "heliograph::traces";
-/// Maximum number of spans queued for export, about 10 MB. Further spans are dropped and counted.
+/// Maximum number of trace spans that wait to be exported, about 10 MB in total. Further spans are
+/// dropped, and a metric counts them.
 const MAX_QUEUED_SPANS: usize = 16 * 1024;
 /// Maximum number of spans in one export request.
 const MAX_BATCH_SPANS: usize = 512;
-/// Maximum time to wait for a batch to fill after its first span.
+/// Maximum time that the trace exporter waits for more spans after it has received the first span
+/// of a batch.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
@@ -181,7 +183,7 @@ async fn collect_batch(
         }
     };
     tokio::select! {
-        biased; // During shutdown, stop waiting for new trace spans.
+        biased; // If the node is shutting down, stop waiting for more trace spans to fill the batch.
         () = shutdown.cancelled() => {}
         () = fill => return,
     }

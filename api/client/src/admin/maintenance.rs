@@ -1,4 +1,5 @@
-//! Admin API requests for the cluster CA, backup records and the audit log.
+//! Admin API requests that manage the cluster's CA, report a completed backup, and read the audit
+//! log.
 
 use std::time::Duration;
 
@@ -14,13 +15,14 @@ const CA_PATH: &str = "/admin/v1/authority";
 /// An operator request recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
-    /// The time of the request, in Unix seconds.
+    /// The time at which the operator sent the admin API request, in Unix seconds.
     pub time: u64,
-    /// A short name for the action that the operator requested through the admin API.
+    /// The short name of the operation that the operator requested through the admin API.
     pub action: String,
-    /// The node that the request applied to, if any.
+    /// The cluster node that the operator's request acted on, if it acted on one node.
     pub node: Option<NodeNumber>,
-    /// The HTTP status of the response, or `None` if the caller disconnected first.
+    /// The HTTP status of the response to the operator's request. `None` if the operator's client
+    /// disconnected before the response.
     pub status: Option<u16>,
 }
 

@@ -9,10 +9,11 @@ use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
-/// The MQTT credentials and settings for a gateway radio.
+/// The MQTT credentials and settings for a gateway: a Meshtastic radio that connects its mesh to
+/// the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayCredentials {
-    /// The radio's node id, which is also its MQTT user name.
+    /// The Meshtastic id of the gateway radio. The radio also uses this id as its MQTT user name.
     pub node_id: String,
     /// The MQTT password. Returned only once.
     pub password: String,
@@ -22,7 +23,7 @@ pub struct GatewayCredentials {
     pub port: u16,
     /// Whether the MQTT port uses TLS.
     pub tls: bool,
-    /// The required name of the radio's primary channel.
+    /// The name that the primary Meshtastic channel must have on the gateway radio.
     pub channel: String,
 }
 
@@ -32,65 +33,68 @@ impl std::fmt::Debug for GatewayCredentials {
     }
 }
 
-/// The status of a radio that has signed in as a gateway.
+/// The status of a Meshtastic radio that has signed in as a gateway between its mesh and the
+/// cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayInfo {
-    /// The radio's node id.
+    /// The Meshtastic id of the gateway radio, such as `!a1b2c3d4`.
     pub node_id: String,
-    /// The time of the last sign-in, in Unix seconds.
+    /// The time at which the gateway radio last signed in to the cluster, in Unix seconds.
     pub signed_in: u64,
-    /// Number of messages queued for the gateway to transmit.
+    /// Number of messages that wait for this gateway radio to transmit them.
     pub waiting: u64,
-    /// The time the oldest waiting message was queued, in Unix seconds.
+    /// The time since which the oldest message has been waiting for this gateway radio, in Unix
+    /// seconds.
     pub waiting_since: Option<u64>,
-    /// Number of radios in range of the gateway.
+    /// Number of other Meshtastic radios within radio range of this gateway radio.
     #[serde(rename = "neighbours")]
     pub neighbors: u64,
-    /// Airtime used for Heliograph's packets in the last hour, in seconds.
+    /// Number of seconds that this gateway radio spent transmitting Heliograph's packets in the
+    /// last hour.
     #[serde(default)]
     pub airtime_seconds: u64,
-    /// Whether an operator has paused the gateway's transmissions.
+    /// Whether an operator has told the cluster to stop transmitting through this gateway radio.
     pub is_paused: bool,
 }
 
 /// A web user's order for a subscription plan, for which the payment is incomplete or too high.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderInfo {
-    /// The order id, which also appears on the invoice.
+    /// The id of the order for a subscription plan. The id also appears on the invoice.
     pub order_id: String,
-    /// The id of the invoice on the billing server, if any.
+    /// The id of this order's invoice on the billing server, if the order has an invoice.
     pub invoice_id: Option<String>,
-    /// The name of the subscription plan that the customer ordered.
+    /// The name of the subscription plan that the web user ordered.
     pub plan: String,
-    /// Number of months ordered.
+    /// Number of months for which the web user ordered the subscription plan.
     pub months: u32,
-    /// The price of the order.
+    /// The price of the ordered subscription plan.
     pub amount: String,
-    /// The currency of the price.
+    /// The currency in which the subscription order is priced.
     pub currency: String,
     /// The payment state of the order: `open` (not paid yet), `odd` (an operator must review the
     /// payment) or `paid`. A paid order is listed only if the customer paid too much.
     pub state: String,
-    /// Whether the customer paid more than the price.
+    /// Whether the customer paid more than the price of the subscription order.
     pub is_overpaid: bool,
-    /// The creation time, in Unix seconds.
+    /// The time at which the subscription order was created, in Unix seconds.
     #[serde(rename = "made")]
     pub created: u64,
 }
 
-/// A customer's webhook whose deliveries are failing.
+/// A web user's webhook to which the cluster currently fails to deliver events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookInfo {
-    /// The webhook id.
+    /// The id of the failing webhook.
     pub webhook_id: String,
     /// The id of the web user's account that owns the webhook.
     pub account: String,
-    /// The host of the webhook URL.
+    /// The host name in the URL of the failing webhook.
     pub host: Option<String>,
     /// Number of times that sending the oldest undelivered event to the webhook has failed.
     pub failures: u32,
-    /// The time of the next attempt to call the webhook, in Unix seconds. `None` if the server has
-    /// stopped trying.
+    /// The time of the next attempt to call the failing webhook, in Unix seconds. `None` if the
+    /// server has stopped retrying.
     pub next: Option<u64>,
 }
 
@@ -117,18 +121,19 @@ struct GatewayList {
 /// The delivery status of a message between a web user and a radio.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshMessageInfo {
-    /// The message id.
+    /// The id of the message between a web user and a Meshtastic radio.
     pub message_id: String,
-    /// The radio's node id.
+    /// The Meshtastic id of the radio that sends or receives the message.
     pub node_id: String,
     /// How far the delivery of the message has progressed, such as `DELIVERED`.
     pub state: String,
     /// The delivery states that the message has been in, each with its time.
     pub states: Vec<MeshStateChange>,
-    /// The reason for the failure, if delivery failed.
+    /// The reason why the Meshtastic message could not be delivered, if its delivery failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Whether the message is delayed because no gateway radio is available to transmit it.
+    /// Whether the message is delayed because no radio that connects the mesh to the cluster is
+    /// available to transmit it.
     pub is_late: bool,
     /// The Meshtastic id of the first gateway radio that took the message for transmission. After
     /// delivery, the id of the gateway radio that received the recipient's acknowledgment.
@@ -140,9 +145,9 @@ pub struct MeshMessageInfo {
 /// reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStateChange {
-    /// The name of the delivery state that the message entered, such as `DELIVERED`.
+    /// The name of the new delivery state of the Meshtastic message, such as `DELIVERED`.
     pub state: String,
-    /// The time of the change, in Unix milliseconds.
+    /// The time at which the message's delivery state changed, in Unix milliseconds.
     pub at: u64,
     /// Who reported the message's new delivery state: `relay` (this server), `gateway` (a gateway
     /// radio) or `radio` (the other radio).
@@ -161,7 +166,8 @@ impl AdminClient {
         parse(&self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?)
     }
 
-    /// Grants a plan to a web user for `months` months. Returns the expiry time in Unix seconds.
+    /// Gives a Meshtastic web user a subscription plan for `months` months. Returns the time at
+    /// which the plan expires, in Unix seconds.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -226,8 +232,8 @@ impl AdminClient {
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Pauses or resumes a gateway's transmissions. Packets from a paused gateway are still
-    /// received.
+    /// Stops or resumes sending messages through a Meshtastic gateway radio. The cluster still
+    /// receives packets from a paused radio.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -246,7 +252,8 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Credits messages back to a web user's quota for this month.
+    /// Adds `messages` back to the number of Meshtastic messages that a web user may send this
+    /// month.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with

@@ -24,8 +24,8 @@ use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
 /// Time added to the normal request timeout when banning a device, because the server must delete
 /// the device's messages.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time added to the normal request timeout when a Raft leader must write a snapshot. The server's
-/// own timeout is slightly shorter.
+/// Time added to the normal request timeout when the request waits for a Raft leader to write a
+/// snapshot. The server's timeout for such a request is slightly shorter than the client's.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client for the admin API of one node.
@@ -41,7 +41,8 @@ pub struct NodeChangeOutcome {
     /// `"done"` if the requested change to the node is complete, or `"begun"` if the change
     /// continues in the background. The cluster status shows the progress of the change.
     pub outcome: String,
-    /// The single-use join token for the node. Returned only once.
+    /// The single-use token with which the invited or replaced node joins the cluster. The server
+    /// returns it only in this response.
     pub token: Option<String>,
 }
 
@@ -51,20 +52,23 @@ impl std::fmt::Debug for NodeChangeOutcome {
     }
 }
 
-/// An invitation that lets a limited number of devices register.
+/// An invitation that an operator creates to let a limited number of devices register with the
+/// cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The invitation id, which is not secret and cannot be used to register.
+    /// The id that identifies the invitation to operators. It is not secret, because a device
+    /// cannot register with it.
     pub id: String,
-    /// Maximum number of devices that can register with the invitation.
+    /// Maximum number of devices that may use this invitation to register.
     pub devices: u32,
     /// Number of devices that have registered with the invitation.
     pub registered: u32,
-    /// The expiry time, in Unix seconds.
+    /// The time at which the invitation expires, in Unix seconds.
     pub expires: u64,
-    /// The operator's note on who the invitation is for.
+    /// A note from the operator that says who the invitation is for.
     pub note: String,
-    /// The gateway's public URL, if the node has one configured.
+    /// The public URL at which invited devices reach the cluster, if the node's configuration sets
+    /// one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
 }
@@ -81,30 +85,32 @@ struct InvitationList {
     invitations: Vec<Invitation>,
 }
 
-/// A phone's request to take over a device id that is registered to another key.
+/// A request from a phone with a new key to get a device id that is already registered with another
+/// key. An operator must approve the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverRequest {
-    /// The confirmation code displayed on the phone.
+    /// The code that the phone displays. The operator enters it to approve the transfer of the
+    /// device id.
     pub code: String,
-    /// The requested device id.
+    /// The device id that the phone wants to take over.
     pub device: String,
-    /// The time of the request, in Unix seconds.
+    /// The time at which the phone asked to take over the device id, in Unix seconds.
     pub since: u64,
 }
 
 /// Information about a registered device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminDeviceInfo {
-    /// The device id. `None` unless the admin request asked for device ids.
+    /// The device id. It is present only if the admin API request asked to include device ids.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
     /// A name for the device that always stays the same, but does not reveal the device id.
     pub pseudonym: String,
-    /// The registration time, in Unix seconds.
+    /// The time at which the device registered, in Unix seconds.
     pub registered: u64,
     /// Number of API keys that the device has.
     pub api_keys: u32,
-    /// `true` if the device has never used any of its API keys.
+    /// `true` if the device has registered, but has never authenticated with an API key.
     pub unused: bool,
     /// Whether the device is banned.
     pub banned: bool,
@@ -114,7 +120,7 @@ pub struct AdminDeviceInfo {
     pub waiting_messages: u32,
     /// Total size of the messages in the device's mailbox, in bytes.
     pub waiting_bytes: u64,
-    /// Number of stored messages that the device has sent.
+    /// Number of messages from this device that the cluster still stores for their recipients.
     #[serde(default)]
     pub stored_messages: u32,
     /// Total size of the stored messages that the device has sent, in bytes.
@@ -126,55 +132,57 @@ pub struct AdminDeviceInfo {
     /// Total size of the device's stored files, in bytes.
     #[serde(default)]
     pub file_bytes: u64,
-    /// The device's overrides of the default quotas.
+    /// The quotas that an operator has set for this device in place of the cluster's defaults.
     #[serde(default)]
     pub quota: Quota,
 }
 
-/// One page of registered devices.
+/// One page of the list of registered devices, as returned by the admin API.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeviceList {
-    /// The devices on this page.
+    /// The registered devices on this page of the list.
     pub devices: Vec<AdminDeviceInfo>,
-    /// The cursor of the next page, or `None` after the last page.
+    /// The cursor with which to request the next page of devices, or `None` if this is the last
+    /// page.
     pub next: Option<String>,
 }
 
-/// Counts of the data deleted when a device was banned.
+/// The numbers of messages and files that the cluster deleted when an operator banned their sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct BanOutcome {
-    /// Number of deleted messages that the device had sent.
+    /// Number of messages from the banned device that the cluster deleted.
     #[serde(rename = "dropped")]
     pub messages: u64,
-    /// Number of files that the banned device had uploaded and that were deleted.
+    /// Number of files from the banned device that the cluster deleted.
     #[serde(rename = "dropped_files", default)]
     pub files: u64,
 }
 
-/// The result of importing device ids and keys from another gateway.
+/// The result of importing device ids and public keys that were exported from another server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct ImportOutcome {
-    /// Number of newly imported devices.
+    /// Number of devices that this import added to the cluster.
     pub imported: u64,
-    /// Number of devices that were already registered.
+    /// Number of devices that the import skipped because they were already registered.
     #[serde(rename = "known")]
     pub existing: u64,
-    /// The devices that were not imported.
+    /// The devices that the cluster refused to import, each with the reason.
     #[serde(rename = "refused")]
     pub rejected: Vec<RejectedImport>,
 }
 
-/// A device that could not be imported.
+/// A device that the cluster refused to import, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct RejectedImport {
-    /// The zero-based position of the device in the request.
+    /// The position of the rejected device in the import request, starting at 0.
     pub index: usize,
-    /// The error code: `device_taken`, `device_banned` or `validation_failed`.
+    /// The error code that says why the device was not imported: `device_taken`, `device_banned` or
+    /// `validation_failed`.
     pub code: String,
-    /// A human-readable description of the error.
+    /// A human-readable explanation of why the device was not imported.
     pub detail: String,
 }
 
@@ -184,29 +192,31 @@ struct TakeoverRequestList {
     takeover_requests: Vec<TakeoverRequest>,
 }
 
-/// A change to a node's membership or drain state.
+/// An operator's request to add, replace or remove a node, or to take it out of service or return
+/// it to service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeChange {
-    /// Allows a new node to join the cluster.
+    /// Permits a new node to join the cluster. The response contains the token that the node needs
+    /// to join.
     Invite {
-        /// The node's peer address, as `host:port`.
+        /// The address at which other nodes reach the new node, as `host:port`.
         address: String,
-        /// The node's availability zone. May be empty.
+        /// The availability zone in which the new node runs. May be empty.
         zone: String,
     },
-    /// Allows a node that lost its disk to rejoin with an empty one.
+    /// Allows a node that lost its disk to rejoin the cluster with an empty disk.
     Replace,
-    /// Moves all leaderships off the node. The node keeps its replicas.
+    /// Transfers the node's Raft leaderships to other nodes. The node keeps its replicas.
     Drain {
-        /// When the node returns to service: after its next restart, or only after an operator
-        /// requests it.
+        /// When the drained node returns to service: after its next restart, or only when an
+        /// operator requests it.
         until: DrainUntil,
     },
-    /// Returns a drained node to normal service.
+    /// Ends a drain, so that the node serves clients and can be a Raft leader again.
     Undrain,
-    /// Moves the node's replicas away. Repeat the request afterward to remove the node from the
-    /// cluster.
+    /// Moves the node's replicas to other nodes. When all replicas have moved, send this request
+    /// again to remove the node from the cluster.
     Remove,
 }
 
@@ -226,7 +236,8 @@ impl AdminClient {
         self.client.endpoint()
     }
 
-    /// Returns the status of the cluster's nodes, Raft groups and replica moves.
+    /// Returns the status of the cluster's nodes, its Raft groups, and the replicas that are moving
+    /// between nodes.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -338,7 +349,8 @@ impl AdminClient {
         )
     }
 
-    /// Reads a chunk of a backup snapshot at `offset`. Returns an empty chunk at the end.
+    /// Reads one chunk of a Raft snapshot for a backup, starting at byte `offset`. Returns an empty
+    /// chunk at the end of the snapshot.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -353,11 +365,12 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
     }
 
-    /// Reads an encrypted chunk of a blob. Returns an empty chunk if the blob no longer exists.
+    /// Reads an encrypted chunk of a blob (a large message or a file) for a backup. Returns an
+    /// empty chunk if the blob no longer exists.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `unavailable` if no replica that has the blob responds.
+    /// `unavailable` if none of the replicas that store the blob responds.
     pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
         let body = serde_json::to_value(chunk).expect("the type always serializes to JSON");
         let path = "/admin/v1/backup/blobs";
@@ -377,8 +390,8 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Creates an invitation for `devices` devices that expires after `ttl`. The token is returned
-    /// only once.
+    /// Creates an invitation that lets up to `devices` devices register until `ttl` has passed.
+    /// Returns the invitation's secret token, which cannot be fetched again later.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. A retry after
@@ -396,7 +409,7 @@ impl AdminClient {
         parse::<InviteResponse>(&response).map(|response| (response.token, response.invitation))
     }
 
-    /// Lists the device invitations.
+    /// Lists the invitations that let devices register with the cluster.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -417,7 +430,8 @@ impl AdminClient {
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Lets the phone that displays `code` take over a device id that is registered to another key.
+    /// Transfers the id `device` to the phone that asked for this id and now displays `code`. The
+    /// id is currently registered with another key.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -431,8 +445,8 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Lists one page of registered devices, starting at the cursor `after`. Returns only
-    /// pseudonyms unless `include_ids` is set.
+    /// Lists one page of registered devices, starting at the cursor `after`. Each device is
+    /// identified by a pseudonym. The real device ids are included only if `include_ids` is set.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -486,8 +500,8 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Imports pairs of device id and public key (Base64, hex or PEM). A request holds at most 200
-    /// devices and 12 KiB.
+    /// Imports devices from another server. Each device is a pair of its id and its public key
+    /// (Base64, hex or PEM). One request can hold at most 200 devices and 12 KiB.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -514,7 +528,8 @@ impl AdminClient {
         parse::<TakeoverRequestList>(&response).map(|response| response.takeover_requests)
     }
 
-    /// Starts rebalancing the cluster's load. The cluster status shows the progress.
+    /// Starts distributing replicas and Raft leaders evenly over the nodes. The cluster status
+    /// shows the progress.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
@@ -550,7 +565,8 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Invites, replaces, drains, undrains or removes a node.
+    /// Applies `change` to a node: lets it join or rejoin, takes it out of service, returns it to
+    /// service, or removes it from the cluster.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. After

@@ -1,4 +1,5 @@
-//! Admin API requests for Mosaic users, moderation and storage usage.
+//! Admin API requests for the Mosaic server: managing its users, moderating content, and reporting
+//! how much data it stores.
 
 use std::time::Duration;
 
@@ -12,9 +13,10 @@ use crate::{AdminClient, ClientError, rest::parse};
 /// A Mosaic user, record or blob that is hidden from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlocklistEntry {
-    /// The hidden item: a user key (`mopub0…`), record reference (`moref0…`) or blob hash.
+    /// Identifies the Mosaic data that is hidden: a user's public key (`mopub0…`), a record id
+    /// (`moref0…`), or the hash of an uploaded file (blob).
     pub key: String,
-    /// The reason given by the operator.
+    /// The reason that the operator gave for hiding the Mosaic data.
     pub reason: String,
     /// The time at which an operator hid the Mosaic user, record or blob, in Unix seconds.
     pub since: u64,
@@ -22,14 +24,15 @@ pub struct BlocklistEntry {
     pub removed: bool,
 }
 
-/// A user whose data this Mosaic server hosts.
+/// A user for whom this Mosaic server stores records.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUser {
-    /// The user's public key (`mopub0…`).
+    /// The public key that identifies the Mosaic user (`mopub0…`).
     pub key: String,
-    /// The time the user was added, in Unix seconds.
+    /// The time at which an operator added the user to the Mosaic server, in Unix seconds.
     pub since: u64,
-    /// The time the user's access expires in Unix seconds, or `None` if it never does.
+    /// The time at which the user loses access to the Mosaic server, in Unix seconds. `None` if the
+    /// access never expires.
     pub until: Option<u64>,
 }
 
@@ -39,9 +42,10 @@ pub struct MosaicUserPage {
     /// Which users the Mosaic server hosts: `added` means only the users that an operator has
     /// added, and `everybody` means all users.
     pub serves: String,
-    /// The users on this page.
+    /// The Mosaic users on this page of the list.
     pub users: Vec<MosaicUser>,
-    /// The cursor of the next page, or `None` after the last page.
+    /// The cursor with which to request the next page of Mosaic users, or `None` if this is the
+    /// last page.
     pub next: Option<String>,
 }
 
@@ -49,25 +53,26 @@ pub struct MosaicUserPage {
 /// shows, approves or declines content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModerationLogEntry {
-    /// The entry's sequence number, starting at 1.
+    /// The position of this entry in the Mosaic moderation log, starting at 1.
     pub number: u64,
     /// The time of the action, in Unix seconds.
     pub time: u64,
-    /// The action: `hidden`, `removed`, `shown`, `approved` or `declined`.
+    /// What the moderator did with the Mosaic content: `hidden`, `removed`, `shown`, `approved` or
+    /// `declined`.
     pub action: String,
     /// The Mosaic user, record or blob that the moderator acted on, in the format of
     /// [`BlocklistEntry::key`].
     pub key: String,
-    /// The reason given by the moderator. May be empty.
+    /// The reason that the moderator gave for this action on Mosaic content. May be empty.
     pub reason: String,
 }
 
-/// A record that is waiting for a moderator's approval.
+/// A Mosaic record that becomes public only after a moderator approves it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnapprovedRecord {
-    /// The record reference (`moref0…`).
+    /// The id of the Mosaic record that awaits approval (`moref0…`).
     pub id: String,
-    /// The author's public key (`mopub0…`).
+    /// The public key (`mopub0…`) of the user who wrote the Mosaic record.
     pub author: String,
     /// The time since which the Mosaic record has been waiting for a moderator's approval, in Unix
     /// seconds.
@@ -82,12 +87,13 @@ pub struct UnapprovedRecord {
 /// every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MosaicSelector {
-    /// The author or uploader: a public key (`mopub0…`), or `anonymous`.
+    /// Selects the Mosaic data that one user wrote or uploaded. The value is the user's public key
+    /// (`mopub0…`), or `anonymous`.
     pub key: Option<String>,
     /// The type of data to select: `blob` (binary data), `author-only` (records that only their
     /// author may read), or a Mosaic record kind as 16 hexadecimal digits.
     pub kind: Option<String>,
-    /// Selects only records and blobs that the server received at least this long ago.
+    /// Selects only the Mosaic data that the server received at least this long ago.
     pub older_than: Option<Duration>,
 }
 
@@ -109,18 +115,20 @@ impl MosaicSelector {
     }
 }
 
-/// The stored Mosaic data of one key and kind.
+/// The amount of Mosaic data of one type that the server stores for one user's public key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MosaicUsage {
-    /// A public key (`mopub0…`), or `anonymous`.
+    /// The public key (`mopub0…`) of the user who wrote or uploaded the counted Mosaic data, or
+    /// `anonymous`.
     pub key: String,
-    /// The type of the counted data: `blob` (binary data), or a Mosaic record kind as 16
-    /// hexadecimal digits.
+    /// The type of the Mosaic data that is counted: `blob` (uploaded binary data), or a record type
+    /// as 16 hexadecimal digits.
     pub kind: String,
-    /// The number of stored Mosaic records or blobs that have this key and kind.
+    /// The number of Mosaic records or uploaded files (blobs) of this type that the server stores
+    /// for this user.
     pub items: u64,
-    /// The total size in bytes of the counted Mosaic records or blobs on one replica, without
-    /// indexes.
+    /// The total size in bytes of this user's Mosaic data of this type. It counts one replica and
+    /// excludes indexes.
     pub bytes: u64,
 }
 
@@ -128,10 +136,11 @@ pub struct MosaicUsage {
 /// pair of key and kind may appear on several pages.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUsagePage {
-    /// The amounts of matching Mosaic data on this page, by public key and kind. The list may be
+    /// One page of the amounts of stored Mosaic data, by user and type of data. The list may be
     /// empty even if more pages follow.
     pub usage: Vec<MosaicUsage>,
-    /// The cursor of the next page, or `None` after the last page.
+    /// The cursor with which to request the next page of the Mosaic storage report, or `None` if
+    /// this is the last page.
     pub next: Option<String>,
 }
 
@@ -155,7 +164,8 @@ struct Blocklist {
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AdminClient {
-    /// Lists one page of the selected Mosaic data. Pass `None` as the first cursor.
+    /// Returns one page of a report on how much stored Mosaic data matches `selector`. Pass `None`
+    /// as the cursor to get the first page.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the node is unreachable or rejects the selector. The call is
@@ -186,8 +196,8 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::POST, &path, None, REMOVE_TIMEOUT).await?)
     }
 
-    /// Hides one record, or all records of a user, from clients. If `remove` is set, also deletes
-    /// them permanently.
+    /// Hides one Mosaic record, or all records of a user, from clients. If `remove` is set, also
+    /// deletes those records permanently.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -206,7 +216,8 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Makes hidden records visible again, unless they were deleted.
+    /// Lets clients read Mosaic records again that an operator had hidden. Records that were
+    /// deleted are not restored.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -246,7 +257,7 @@ impl AdminClient {
         Ok(parse::<ModerationLog>(&response)?.entries)
     }
 
-    /// Lists the newest records that are waiting for approval.
+    /// Lists the newest Mosaic records that are waiting for a moderator's approval.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -258,7 +269,8 @@ impl AdminClient {
         Ok(parse::<UnapprovedList>(&response)?.records)
     }
 
-    /// Approves or declines a record. An approved record is visible to all clients.
+    /// Approves or declines a Mosaic record that awaits moderation. An approved record is visible
+    /// to all clients.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -269,8 +281,8 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Adds a user, so that the server stores records by and for that user. `until` is an optional
-    /// expiry time in Unix seconds.
+    /// Adds a user to the Mosaic server. The server then stores the records that the user writes,
+    /// and those addressed to the user. `until` is an optional expiry time in Unix seconds.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
@@ -281,7 +293,8 @@ impl AdminClient {
         self.client.call_authenticated(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Removes a user, so that the server stops accepting records by and for that user.
+    /// Removes a user from the Mosaic server. The server then stops accepting the records that the
+    /// user writes, and those addressed to the user.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with

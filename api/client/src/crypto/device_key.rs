@@ -13,10 +13,10 @@ use zeroize::Zeroizing;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
-    /// The key file cannot be read or written.
+    /// The file that holds the device's private key cannot be read or written.
     #[error("cannot read or write the key file")]
     Io(#[from] std::io::Error),
-    /// The file does not contain a valid key.
+    /// The device's key file does not contain a key of 64 hexadecimal digits.
     #[error("the key file must contain 64 hexadecimal digits")]
     Malformed,
 }
@@ -39,7 +39,7 @@ impl DeviceKey {
         Self(SigningKey::from_bytes(&secret))
     }
 
-    /// Creates a key pair from a 32-byte secret.
+    /// Creates a device's Ed25519 signing key pair from a 32-byte secret key.
     pub fn from_secret(secret: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(secret))
     }

@@ -51,8 +51,8 @@ pub const FILE_MAGIC: [u8; 6] = *b"HGSF1\n";
 /// Plaintext size of one file chunk, in bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Error returned when a key is invalid, or data was modified or not encrypted for this device by
-/// the claimed sender.
+/// Error returned when encryption or decryption fails. The possible causes are an invalid key,
+/// modified data, and data that the claimed sender did not encrypt for this device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid key, or the data was modified or not encrypted by the claimed sender")]
 pub struct CryptoError;
@@ -62,7 +62,7 @@ pub struct DeviceEncryptionKey {
     device: DeviceId,
     private: <X25519Kem as Kem>::PrivateKey,
     public: <X25519Kem as Kem>::PublicKey,
-    /// The secret from which the single-use (ephemeral) key for encrypting each message is derived.
+    /// A secret that is used to derive a separate single-use encryption key for each message.
     seed_key: Zeroizing<[u8; 32]>,
 }
 
@@ -96,8 +96,8 @@ impl DeviceEncryptionKey {
         Ok(Self { device, private: key, public, seed_key: Zeroizing::new(seed_key) })
     }
 
-    /// Returns the private key, which can decrypt all data for this device and encrypt on its
-    /// behalf.
+    /// Returns the device's private encryption key. Anyone who has this key can decrypt all data
+    /// for the device, and can encrypt data in its name.
     pub fn private(&self) -> Zeroizing<[u8; KEY_BYTES]> {
         let mut private = Zeroizing::new([0; KEY_BYTES]);
         private.copy_from_slice(&self.private.to_bytes());
@@ -173,7 +173,8 @@ impl DeviceEncryptionKey {
         .map_err(|_| CryptoError)
     }
 
-    /// Decrypts a gateway's challenge, which proves that this device holds the key.
+    /// Decrypts a challenge that the server encrypted for this device. By returning the result to
+    /// the server, the device proves that it owns its key.
     ///
     /// # Errors
     /// Returns [`CryptoError`] if the challenge is malformed or was encrypted for another key.
@@ -217,7 +218,8 @@ impl DeviceEncryptionKey {
         Ok(EncryptingReader { plaintext, context, output, position: 0, is_finished: false })
     }
 
-    /// Returns the encrypted size in bytes of a file with the given name and length.
+    /// Returns the size in bytes that a file with the given name and length will have after
+    /// encryption.
     pub fn encrypted_len(&self, name: &str, file_len: u64) -> u64 {
         let plaintext = file_len + encode_metadata(name, 0).len() as u64;
         let header_len = FILE_MAGIC.len() + 1 + self.device.as_str().len() + KEY_BYTES;
@@ -298,13 +300,14 @@ impl DeviceEncryptionKey {
 pub struct FileMetadata {
     /// The id of the sending device.
     pub sender: DeviceId,
-    /// The file name.
+    /// The name that the sender gave to the encrypted file.
     pub name: String,
     /// The encryption time according to the sender's clock, in Unix seconds.
     pub encrypted_at_secs: u64,
 }
 
-/// Encodes the timestamp and file name that precede the content in the plaintext.
+/// Encodes the current time and the file name. These bytes are placed before a file's content, and
+/// are encrypted with it.
 fn encode_metadata(name: &str, now: u64) -> Vec<u8> {
     let end = (0..=u8::MAX).rev().find(|end| name.is_char_boundary(usize::from(*end)));
     let end = end.unwrap_or_default();

@@ -41,15 +41,15 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Channel that reports the authentication result to the caller of `connect`.
 pub(crate) type AuthResponder = oneshot::Sender<Result<(), ClientError>>;
 
-/// A connection that has completed the WebSocket upgrade.
+/// A connection to the server that has been upgraded from HTTP to WebSocket.
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
-    /// Bytes that were already read after the upgrade response.
+    /// The first bytes of WebSocket data, which were read together with the HTTP upgrade response.
     pub(crate) read_buf: Bytes,
-    /// Frames to send before any others.
+    /// The WebSocket frames to send first on this connection, such as the authentication frame.
     pub(crate) initial_frames: Vec<Vec<u8>>,
-    /// Whether this connection authenticates with the API key or with a single-use ticket from the
-    /// previous node.
+    /// How this connection authenticates: with the API key, or with a single-use credential that a
+    /// node gave to the client before shutting down.
     pub(crate) auth_method: AuthMethod,
     /// The channel that reports the authentication result to the caller of `connect`. `None` if
     /// this connection was opened by an automatic reconnect.
@@ -64,17 +64,17 @@ pub(crate) struct ResumeHint {
     pub(crate) ticket: String,
 }
 
-/// The result of a connection that has closed.
+/// Describes how a WebSocket connection ended, so that the client can decide whether to reconnect.
 pub(crate) struct ConnectionOutcome {
     pub(crate) code: Option<u16>,
     pub(crate) hint: Option<ResumeHint>,
-    /// Whether authentication succeeded.
+    /// Whether the server accepted the client's credentials before the WebSocket closed.
     pub(crate) was_authenticated: bool,
-    /// Whether the application has dropped its last sender.
+    /// Whether the application closed the WebSocket by dropping its last `MessageSender`.
     pub(crate) closed_by_app: bool,
 }
 
-/// Connects to `uri` and performs the WebSocket upgrade.
+/// Connects to `uri` and upgrades the HTTP connection to a WebSocket.
 pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<(Stream, Bytes), ClientError> {
     let stream =
         client.connector.dial(uri).await.map_err(|error| ClientError::Connect(error.into()))?;
@@ -131,7 +131,7 @@ struct PingState {
     reader_done: CancellationToken,
 }
 
-/// Runs the read and write loops until the connection closes.
+/// Reads and writes the frames of one WebSocket connection until the connection closes.
 pub(crate) async fn run(
     connection: Connection,
     shared: &Shared,
@@ -217,8 +217,8 @@ struct Reader<'a> {
     auth: AuthState,
 }
 
-/// The progress of a connection's authentication, and the information for reconnecting to another
-/// node if the gateway has sent it.
+/// Tracks whether a WebSocket connection has authenticated. Also holds the URL and credential for
+/// reconnecting to another node, if the server has sent them.
 struct AuthState {
     auth_responder: Option<AuthResponder>,
     is_authenticated: bool,
@@ -260,8 +260,9 @@ impl Reader<'_> {
         code
     }
 
-    /// Decodes the WebSocket frames in `input` into client events. The second result is `Some` if
-    /// the connection must close, and holds the gateway's close code if there is one.
+    /// Decodes the WebSocket frames in `input` into client events. The second return value is
+    /// `Some` if the connection must close. It then contains the server's close code, if the server
+    /// sent one.
     fn decode(&mut self, input: &mut [u8]) -> (Vec<ClientEvent>, Option<Option<u16>>) {
         let Self { decoder, shared, pings, auth, .. } = self;
         let mut events = Vec::new();
@@ -348,7 +349,8 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
             DeviceId::new(frame["recipient_id"].as_str()?).ok().map(ClientEvent::Unavailable)
         }
         "audio_stream" | "video_signal" => Some(ClientEvent::Ephemeral(frame)),
-        // Ignore unknown frame types for forward compatibility.
+        // Ignore WebSocket frames of an unknown type, so that this client keeps working with newer
+        // servers.
         _ => None,
     }
 }

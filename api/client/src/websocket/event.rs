@@ -5,16 +5,18 @@ use serde_json::Value;
 
 use crate::{error::ApiError, types::ReceivedMessage};
 
-/// An event received from a gateway.
+/// A message or notification that the client receives over a WebSocket, or a change in the
+/// connection's state.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum ClientEvent {
     /// A message for this device.
     Message(ReceivedMessage),
-    /// A complete `audio_stream` or `video_signal` frame.
+    /// The JSON of an `audio_stream` or `video_signal` frame, which another device sent as part of
+    /// a call.
     Ephemeral(Value),
-    /// The messages in a range of sequence numbers will never be delivered, because they expired or
-    /// were canceled.
+    /// The server will never deliver the messages in a range of sequence numbers, because those
+    /// messages expired or were canceled.
     Skipped {
         /// The priority of the skipped messages. Each priority has its own sequence numbers.
         priority: Priority,
@@ -22,26 +24,29 @@ pub enum ClientEvent {
         from: u64,
         /// The sequence number of the last message that will not be delivered.
         to: u64,
-        /// The reason why the messages will not be delivered: `expired` or `cancelled`.
+        /// The reason why the server skipped these messages: `expired` or `cancelled`.
         reason: String,
     },
     /// An audio or video frame could not be forwarded, because the given recipient device is not
     /// connected.
     Unavailable(DeviceId),
-    /// The gateway reported an error that is not the response to any `send` call in progress.
+    /// The server reported an error on the WebSocket, and no `send` call is waiting for that
+    /// response.
     Rejected(ApiError),
-    /// The client reconnected after its node shut down. No messages were lost or duplicated.
+    /// The client reconnected automatically, because the node that it was connected to shut down.
+    /// No messages were lost or duplicated.
     Resumed(AuthMethod),
-    /// The connection closed, with the gateway's close code if it sent one. This is the last event.
+    /// The WebSocket closed, and no more events follow. Contains the server's close code, if the
+    /// server sent one.
     Closed(Option<u16>),
 }
 
-/// The credential that authenticated a resumed connection.
+/// The kind of credential with which the client authenticated after reconnecting a WebSocket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// A single-use credential that the previous node gave to the client before that node shut
-    /// down.
+    /// The client reconnected with a single-use credential, which it received from the node that
+    /// was shutting down.
     Ticket,
-    /// The device's API key.
+    /// The client reconnected with the device's API key.
     ApiKey,
 }

@@ -34,19 +34,22 @@ const SEND_QUEUE_CAPACITY: usize = 256;
 /// Maximum number of events queued for the application. Socket reads pause when the queue is full.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
-/// The type of an ephemeral frame, which is forwarded but never stored.
+/// The type of a WebSocket frame for audio or video calls. The server forwards such frames, but
+/// never stores them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EphemeralKind {
-    /// An `audio_stream` WebSocket frame, which carries live audio to another device.
+    /// A WebSocket frame of type `audio_stream`, which carries live audio to another device.
     Audio,
-    /// A `video_signal` WebSocket frame, which carries signaling data for a video call.
+    /// A WebSocket frame of type `video_signal`, which carries the data that two devices exchange
+    /// to set up a video call.
     Video,
 }
 
-/// The sending half of a WebSocket. The connection closes when the last clone is dropped.
+/// The handle for sending messages over a WebSocket. The connection closes when the last clone of
+/// the handle is dropped.
 ///
-/// If the node shuts down, the client reconnects to another node and resends unconfirmed messages.
-/// The gateway discards duplicates.
+/// If the connected node shuts down, the client reconnects to another node. It then resends the
+/// messages that the server has not confirmed yet. The server discards duplicates.
 #[derive(Clone)]
 pub struct MessageSender {
     commands: mpsc::Sender<Vec<u8>>,
@@ -117,7 +120,8 @@ impl MessageSender {
         self.write(&Value::Object(fields)).await
     }
 
-    /// Acknowledges messages. After the first call, Pongs no longer count as acknowledgments.
+    /// Tells the server that the given messages were received. After the first call, the server no
+    /// longer treats this connection's WebSocket Pongs as acknowledgments.
     ///
     /// # Errors
     /// Returns [`ClientError::ConnectionLost`] if the connection is closed.
@@ -132,7 +136,7 @@ impl MessageSender {
     }
 }
 
-/// The ordered stream of events received over a WebSocket.
+/// The messages and other events that the client receives over a WebSocket, in order of arrival.
 #[derive(Debug)]
 pub struct EventStream(mpsc::Receiver<ClientEvent>);
 
@@ -144,10 +148,11 @@ impl EventStream {
 }
 
 impl Client {
-    /// Opens a WebSocket and returns its sender and event stream.
+    /// Opens a WebSocket. Returns a handle for sending messages, and the stream of received events.
     ///
-    /// With [`AckMode::Pong`], reading a message from the socket confirms it. With
-    /// [`AckMode::Explicit`], call [`MessageSender::acknowledge`].
+    /// With [`AckMode::Pong`], the client automatically confirms each message that it reads from
+    /// the socket. With [`AckMode::Explicit`], the application must call
+    /// [`MessageSender::acknowledge`].
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. Returns

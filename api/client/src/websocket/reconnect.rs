@@ -21,11 +21,13 @@ use crate::{
     },
 };
 
-/// Initial delay between reconnection attempts, before jitter.
+/// The first delay between attempts to reconnect a WebSocket. The actual delay is shortened by a
+/// random amount.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The task that runs a WebSocket session and reconnects when its node shuts down.
+/// The background task that runs a client's WebSocket connection, and reconnects when the connected
+/// node shuts down.
 pub(crate) struct Reconnector {
     pub(crate) client: Client,
     pub(crate) ack_mode: AckMode,
@@ -43,7 +45,8 @@ impl Drop for Reconnector {
 }
 
 impl Reconnector {
-    /// Runs the session, reconnecting as needed, until it closes permanently.
+    /// Runs the WebSocket connection, and reconnects whenever the connected node shuts down.
+    /// Returns when the connection has closed permanently.
     pub(crate) async fn run(mut self, first: Connection) {
         let mut connection = first;
         let mut retry: Option<RetryState> = None;
@@ -76,11 +79,13 @@ impl Reconnector {
         let _ = self.events.send(ClientEvent::Closed(code)).await;
     }
 
-    /// Opens a new connection after a node has shut down. First tries the URL and single-use ticket
-    /// that the node provided. Then tries the configured endpoint with the API key.
+    /// Opens a new WebSocket after the connected node has shut down. First tries the URL and the
+    /// single-use credential that this node provided. Then tries the configured server URL with the
+    /// API key.
     async fn reconnect(&self, retry: &mut RetryState) -> Option<Connection> {
-        // The ticket from the previous node can authenticate only one connection attempt, so remove
-        // it from `retry` when using it.
+        // The node that shut down may have provided a URL and a single-use credential for
+        // reconnecting. Take them out of `retry`, because the credential is valid for only one
+        // attempt.
         if let Some(hint) = retry.hint.take()
             && let Some(uri) = self.redirect_uri(&hint.url)
             && let Ok(Ok(dialed)) =
@@ -92,8 +97,8 @@ impl Reconnector {
                 json!({ "ticket": hint.ticket }),
             ));
         }
-        // The API key is secret. Send it only to the endpoint that the application configured, and
-        // never to a URL that a node provided.
+        // Reconnect with the API key. The key is secret, so send it only to the URL that the
+        // application configured, and never to a URL that a node provided.
         let uri = self.client.endpoint.join("/ws");
         let key = self.client.key.as_ref()?;
         loop {
@@ -110,8 +115,8 @@ impl Reconnector {
         }
     }
 
-    /// Parses the URL of a resume hint. Returns `None` if it is invalid or would downgrade from
-    /// TLS.
+    /// Parses the URL to which a node redirects its clients before shutting down. Returns `None` if
+    /// the URL is invalid, or if it is unencrypted although the configured URL uses TLS.
     fn redirect_uri(&self, url: &str) -> Option<Uri> {
         let http = url.strip_prefix("ws").map(|rest| format!("http{rest}"))?;
         let uri: Uri = http.parse().ok()?;
@@ -121,9 +126,9 @@ impl Reconnector {
         (is_tls || !must_be_tls).then_some(uri)
     }
 
-    /// Prepares the first frames of a connection that replaces a closed one. The connection first
-    /// authenticates. It then resends the acknowledgments, and the messages that the gateway has
-    /// not accepted yet.
+    /// Prepares the first frames to send after reconnecting a WebSocket. The client first
+    /// authenticates. It then resends its acknowledgments. Last, it resends the messages that the
+    /// server has not accepted yet.
     fn build_connection(
         &self,
         (stream, read_buf): (Stream, Bytes),

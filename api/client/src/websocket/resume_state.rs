@@ -1,8 +1,10 @@
-//! State needed to resume a WebSocket session on a new connection. Performs no I/O.
+//! The state that the client needs to continue receiving messages after it reconnects a WebSocket.
+//! This module performs no I/O.
 //!
-//! Gateways do not confirm acknowledgments, so the client remembers all recently received messages.
-//! After reconnecting, it reports them to prevent redelivery and resends its acknowledgments, which
-//! are idempotent.
+//! The server does not confirm acknowledgments, so the client remembers all recently received
+//! messages. After reconnecting, the client lists those messages, so that the server does not
+//! deliver them again. It also resends its acknowledgments, which is safe because they are
+//! idempotent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +28,8 @@ struct Entry {
     is_acknowledged: bool,
 }
 
-/// The recently received messages and whether each was acknowledged.
+/// The messages that the client recently received over a WebSocket, and whether it acknowledged
+/// each. The client needs this information after a reconnect.
 #[derive(Default)]
 pub(crate) struct ResumeState {
     received: BTreeMap<Position, Entry>,
@@ -34,7 +37,8 @@ pub(crate) struct ResumeState {
 }
 
 impl ResumeState {
-    /// Records a received message. Returns `true` if it is not a duplicate.
+    /// Remembers that the client received `message`. Returns `false` if the same message was
+    /// already received.
     pub(crate) fn insert(&mut self, message: &ReceivedMessage) -> bool {
         let position = (message.priority, message.seq);
         if self.received.contains_key(&position) {
@@ -51,8 +55,8 @@ impl ResumeState {
         true
     }
 
-    /// Marks the received messages that `items` identifies as acknowledged. If several messages
-    /// have the id given in an item, the first unacknowledged one is marked.
+    /// Marks the received messages that are listed in `items` as acknowledged. If several received
+    /// messages have the same id, an item with that id marks only the first unacknowledged message.
     pub(crate) fn mark_acknowledged(&mut self, items: &[AckItem]) {
         for item in items {
             let entry = match item {

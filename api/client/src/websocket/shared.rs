@@ -1,4 +1,5 @@
-//! State shared between the application's WebSocket handles and the connection task.
+//! State that is shared between `MessageSender`, which the application uses, and the background
+//! task that runs the WebSocket.
 
 use std::{collections::HashMap, sync::atomic::AtomicU64};
 
@@ -7,20 +8,22 @@ use tokio::sync::oneshot;
 
 use crate::{error::ClientError, types::SendReceipt, websocket::resume_state::ResumeState};
 
-/// A message that the gateway has not yet accepted. Keeps the frame for resending after a
-/// reconnect.
+/// A message that the client is sending and that the server has not accepted yet. Its WebSocket
+/// frame is kept, so that the client can resend it after a reconnect.
 pub(crate) struct PendingSend {
-    /// A number that increases with each message sent. After a reconnect, messages are resent in
-    /// this order.
+    /// The position of this message in the order of sending. After a reconnect, the client resends
+    /// unconfirmed messages in this order.
     pub(crate) seq: u64,
     pub(crate) frame: Vec<u8>,
     pub(crate) responder: oneshot::Sender<Result<SendReceipt, ClientError>>,
 }
 
-/// State shared between the application's WebSocket handles and the connection task.
+/// State that is shared between `MessageSender`, which the application uses, and the background
+/// task that runs the WebSocket.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Pending sends by message id. `None` once the connection has closed.
+    /// The sent messages that still wait for the server's response, by message id. `None` after the
+    /// WebSocket has closed.
     pub(crate) pending: Mutex<Option<HashMap<String, PendingSend>>>,
     pub(crate) resume_state: Mutex<ResumeState>,
     pub(crate) next_seq: AtomicU64,

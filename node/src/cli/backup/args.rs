@@ -24,7 +24,8 @@ pub(crate) struct BackupArgs {
     /// environment.
     #[arg(long, value_name = "LOCATION", conflicts_with = "to")]
     pub(crate) into: Option<PathBuf>,
-    /// Number of backups to keep in the --into location; older backups and their keys are deleted
+    /// Number of backups to keep in the location given by --into; older backups and their
+    /// encryption keys are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
     /// Directory for the backup's encryption keys, required for S3 (default: `keys` in the backup)
@@ -54,7 +55,8 @@ pub(crate) struct RestoreArgs {
     /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`
     #[arg(long, value_name = "LOCATION")]
     pub(crate) from: PathBuf,
-    /// Directory to download an S3 backup to (default: the system's temporary directory)
+    /// Directory in which to store a backup temporarily after downloading it from S3 (default: the
+    /// system's temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
     /// Directory that contains the backup's encryption keys (default: `keys` in the backup)
@@ -63,7 +65,7 @@ pub(crate) struct RestoreArgs {
     /// Configuration file (TOML) of the node to restore, whose data directory must be empty
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
-    /// Output format
+    /// Format of the command's output
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
 }

@@ -47,8 +47,8 @@ enum BackupError {
     /// An S3 URL was passed to `--to`, but S3 backups require `--into`.
     #[error("`--to` accepts only a directory: use `--into` to create a timestamped backup in S3")]
     S3RequiresInto,
-    /// An S3 backup was requested without `--keys`, which would store the keys next to the
-    /// encrypted data.
+    /// The user requested a backup to S3 without `--keys`. Without that flag, the encryption keys
+    /// would be stored next to the encrypted data.
     #[error("`--keys` is required for S3: the encryption keys must be stored outside the bucket")]
     S3RequiresKeysDir,
     /// Every attempt at the backup failed, because a node lost or replaced a snapshot before its
@@ -96,8 +96,8 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Creates a timestamped backup in the `--into` location and prunes old backups. Returns the
-/// manifest and the location of the new backup.
+/// Creates a backup, named after the current time, in the location given by `--into`. Then deletes
+/// old backups if `--keep` is set. Returns the manifest and the location of the new backup.
 async fn create_in_repository(
     args: &BackupArgs,
     into: &Path,
@@ -124,8 +124,9 @@ async fn create_in_repository(
     };
     let result = result.await;
     if let (Err(_), Some(keys)) = (&result, &keys) {
-        // The backup failed, so destroy its encryption keys. Keep the empty keys directory: it
-        // shows the next run that the partial backup belongs to this cluster and may be deleted.
+        // The backup failed, so destroy its encryption keys, but keep their empty directory. From
+        // that directory, the next `heliograph backup` knows that the partial backup belongs to
+        // this cluster and may be deleted.
         retention::destroy_keys(keys)?;
     }
     if let Ok((manifest, _)) = &result
@@ -222,7 +223,8 @@ fn wall_ms() -> u64 {
     u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Downloads one group's snapshot and blobs. Returns `None` if the snapshot is no longer available.
+/// Downloads one Raft group's snapshot and blobs (large messages and files) into the backup.
+/// Returns `None` if the snapshot is no longer available.
 async fn download_group(
     client: &ClusterClient,
     backup: &BackupWriter,
@@ -311,8 +313,8 @@ async fn download_blobs(
     Ok(count)
 }
 
-/// Reads a downloaded snapshot back from disk, and returns its statistics and the blobs that it
-/// references.
+/// Reads a downloaded Raft snapshot from disk. Returns statistics about its content, and the blobs
+/// (large messages and files) that it refers to.
 fn scan_snapshot(
     store: &FileSnapshots,
     group: u32,
@@ -320,8 +322,8 @@ fn scan_snapshot(
 ) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {
     let (mut stats, mut blobs) = (BackupStats::default(), Vec::new());
     let Some(info) = store.current(GroupId(group)) else { return Ok((stats, blobs)) };
-    // Only the rows of shards are counted. Group 0 is not a shard: it stores the cluster's
-    // metadata, and its rows have a different format.
+    // Skip the snapshot rows of Raft group 0. That group stores the cluster's metadata, so its rows
+    // have a different format than the rows of shards.
     let is_shard = group > 0;
     store
         .for_each_row(&info, |key, value| {

@@ -29,24 +29,25 @@ pub(super) const MANIFEST_FILE: &str = "manifest.json";
 const MANIFEST_DIGEST_FILE: &str = "manifest.blake3";
 const GROUPS_DIR: &str = "groups";
 const KEYS_DIR: &str = "keys";
-/// The subdirectory for the blobs that the snapshots reference.
+/// The subdirectory of a backup that holds the large messages and files (blobs) that the snapshots
+/// refer to.
 const BLOBS_DIR: &str = "blobs";
 
 /// An error in creating or opening a backup directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum BackupDirError {
-    /// The target directory already contains files.
+    /// The directory for the new backup already contains files.
     #[error("{0} is not empty: specify an empty directory or a path that does not exist")]
     NotEmpty(PathBuf),
-    /// The directory has no manifest.
+    /// The backup is incomplete, because its directory has no `manifest.json`.
     #[error("{0} is not a complete backup: manifest.json is missing")]
     Incomplete(PathBuf),
     /// The backup's manifest does not match the hash stored with the keys. Either the manifest was
     /// modified, or the keys belong to a different backup.
     #[error("{0} was modified after it was created, or the keys belong to a different backup")]
     DigestMismatch(PathBuf),
-    /// The manifest has a format version that this release cannot read.
+    /// The backup's `manifest.json` has a format version that this release cannot read.
     #[error(
         "backup {path} has format {found}, but this release reads format {BACKUP_FORMAT}: use \
          the release that created the backup, or a newer one"
@@ -54,12 +55,13 @@ enum BackupDirError {
     UnsupportedFormat {
         /// The backup directory.
         path: PathBuf,
-        /// The format version in the manifest.
+        /// The unsupported format version in the backup's `manifest.json`.
         found: u32,
     },
 }
 
-/// The manifest's format version, parsed first to distinguish a newer format from corruption.
+/// Only the format version in a backup's `manifest.json`. It is parsed before the other fields, so
+/// that a backup from a newer release is not reported as corrupt.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
@@ -69,7 +71,7 @@ struct FormatHeader {
 pub(super) struct BackupWriter {
     dir: PathBuf,
     keys_dir: PathBuf,
-    /// The store for the snapshots of the Raft groups.
+    /// The part of the backup that stores one snapshot file per Raft group.
     pub(super) snapshots: FileSnapshots,
     /// The store for the blobs that the snapshots reference.
     pub(super) blobs: FileBlobStore,

@@ -55,7 +55,8 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Downloads the backup to a temporary directory if `--from` is an S3 URL.
+/// Downloads the backup that will be restored to a temporary directory, if `--from` is an S3 URL.
+/// Returns `None` for a local backup.
 fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> {
     let Some(bucket) = S3Location::parse(&args.from)? else { return Ok(None) };
     if args.keys.is_none() {

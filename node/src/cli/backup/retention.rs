@@ -1,4 +1,5 @@
-//! Timestamped backups in one location, and the retention policy that keeps only the newest.
+//! Manages a directory or S3 location that holds several backups: names each backup after its
+//! creation time, and deletes old backups.
 
 use std::{
     fs, io,
@@ -19,9 +20,9 @@ use crate::{
 /// A directory or S3 prefix that holds several backups, each named after the time at which it was
 /// created.
 pub(super) enum BackupRepository {
-    /// A local directory.
+    /// The backups are stored in a local directory.
     Directory(PathBuf),
-    /// A prefix in an S3 bucket.
+    /// The backups are stored under a key prefix in an S3 bucket.
     S3(S3Location),
 }
 
@@ -61,8 +62,8 @@ impl BackupRepository {
         Ok(bucket.map_or_else(|| Self::Directory(location.to_owned()), Self::S3))
     }
 
-    /// Lists the backups, oldest first, each with a flag that is `true` if the backup is complete.
-    /// Ignores entries whose names are not timestamps.
+    /// Lists the names of the backups, oldest first. Each name comes with a flag that is `true` if
+    /// the backup is complete. Ignores files and directories whose names are not timestamps.
     pub(super) async fn list(&self) -> Result<Vec<(String, bool)>, ExitError> {
         let mut backups = Vec::new();
         match self {
@@ -108,8 +109,8 @@ impl BackupRepository {
         backups.retain(|(name, _)| match (keys_dir, self) {
             (Some(keys_dir), _) => keys_dir.join(name).exists(),
             (None, Self::Directory(dir)) => belongs_to_cluster(cluster, &dir.join(name)),
-            // This case (S3 without `keys_dir`) does not occur in practice, because S3 backups
-            // require a separate keys directory.
+            // A backup in S3 always has a separate keys directory, so `keys_dir` is never `None`
+            // for S3 in practice. If it is, delete no backups.
             (None, Self::S3(_)) => false,
         });
         let complete = backups.iter().rev().filter(|(_, is_complete)| *is_complete);

@@ -43,11 +43,12 @@ const DOWNLOAD_CHUNK_BYTES: u64 = 8 * 1024 * 1024;
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 16 * 1024 * 1024 };
 
-/// A key prefix in an S3 bucket.
+/// A location in an S3 bucket that is used like a directory: all objects whose keys have a common
+/// prefix.
 #[derive(Clone)]
 pub(super) struct S3Location {
     store: Arc<dyn ObjectStore>,
-    /// The `s3://` URL of the location, for use in messages.
+    /// The `s3://` URL of this location, which is shown in output and error messages.
     url: String,
     prefix: Key,
 }
@@ -85,13 +86,13 @@ impl S3Location {
         url.to_str().is_some_and(|url| url.starts_with(SCHEME))
     }
 
-    /// Returns the child location named `part`.
+    /// Returns the S3 location of the subdirectory `part` inside this location.
     pub(super) fn join(&self, part: &str) -> Self {
         let url = format!("{}/{part}", self.url);
         Self { store: Arc::clone(&self.store), url, prefix: self.prefix.clone().join(part) }
     }
 
-    /// Lists the names of the prefixes directly under this location.
+    /// Lists the names of the subdirectories (key prefixes) directly under this S3 location.
     pub(super) async fn list_children(&self) -> Result<Vec<String>, ExitError> {
         let listing =
             map_store_error(&self.url, self.store.list_with_delimiter(Some(&self.prefix)).await)?;
@@ -99,7 +100,8 @@ impl S3Location {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Returns `true` if this location contains a manifest, and therefore a complete backup.
+    /// Returns `true` if this S3 location contains `manifest.json`, which means that it holds a
+    /// complete backup.
     pub(super) async fn has_manifest(&self) -> Result<bool, ExitError> {
         match self.store.head(&self.prefix.clone().join(MANIFEST_FILE)).await {
             Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -125,7 +127,8 @@ impl S3Location {
         map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
     }
 
-    /// Uploads the backup in `dir` to this location. The manifest is uploaded last.
+    /// Uploads the backup in `dir` to this S3 location. `manifest.json` is uploaded last, because
+    /// it marks the backup as complete.
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
         let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
         let mut files: Vec<_> = files.into_iter().collect();
@@ -143,7 +146,8 @@ impl S3Location {
             let mut result = tokio::io::copy(&mut file, &mut writer).await.map(drop);
             match &result {
                 Ok(()) => result = tokio::io::AsyncWriteExt::shutdown(&mut writer).await,
-                // Abort the multipart upload, because S3 charges for orphaned parts.
+                // The upload failed, so abort it. Otherwise S3 would keep the parts that were
+                // already uploaded, and charge for them.
                 Err(_) => drop(writer.abort().await),
             }
             let result = result.map_err(|error| anyhow!("{}: {error}", self.url));
@@ -154,7 +158,7 @@ impl S3Location {
         Ok(())
     }
 
-    /// Downloads the backup at this location into `dir`.
+    /// Downloads the backup from this S3 location into the local directory `dir`.
     pub(super) async fn download(&self, dir: &Path) -> Result<(), ExitError> {
         let objects = self.list_objects().await?;
         let bar = transfer_progress_bar(objects.iter().map(|object| object.size).sum());

@@ -15,10 +15,11 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Options that identify the local device.
+/// The command-line options that give the id and the key file of the device that the command acts
+/// as.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
-    /// Id of the device to act as
+    /// Id of the device on whose behalf the command runs
     #[arg(long, value_name = "ID")]
     pub(crate) device: String,
     /// File that holds the device's private key, created if it does not exist
@@ -54,13 +55,14 @@ pub(crate) struct GatewayArgs {
         env = "HELIOGRAPH_URL"
     )]
     pub(crate) url: Vec<String>,
-    /// The local device, which is registered on first use.
+    /// The id and key file of the device that the command acts as. The device is registered with
+    /// the cluster on first use.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
     /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// Public host name of the cluster, if it differs from the host names in --url
+    /// Public host name of the cluster; needed only if it differs from the host names in --url
     #[arg(long, value_name = "HOST")]
     pub(crate) gateway_name: Option<String>,
     /// Output format
@@ -91,7 +93,7 @@ impl GatewayArgs {
      encrypted for the recipient, who must be one of your contacts. See `heliograph contact`."
 )]
 pub(crate) struct SendArgs {
-    /// Options for the local device and the nodes to connect to.
+    /// The options that select the sending device and the cluster nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
     /// Id of the recipient device
@@ -106,10 +108,11 @@ pub(crate) struct SendArgs {
     /// File to read the message content from
     #[arg(long, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Delivery priority
+    /// Priority of the message; messages with a higher priority are delivered first
     #[arg(long, value_enum, default_value_t = PriorityArg::Normal)]
     pub(crate) priority: PriorityArg,
-    /// Message id, which makes a repeated send idempotent (default: a random id)
+    /// Id of the message; a message that is sent twice with the same id is stored only once
+    /// (default: a random id)
     #[arg(long, value_name = "ID")]
     pub(crate) message_id: Option<String>,
     /// Time after which an unacknowledged message expires, such as 2h (default: set by the cluster)
@@ -119,7 +122,7 @@ pub(crate) struct SendArgs {
     /// the message expires
     #[arg(long)]
     pub(crate) receipt: bool,
-    /// Maximum time to keep retrying, such as 30s
+    /// Maximum time to keep retrying if sending the message fails, such as 30s
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
@@ -138,10 +141,11 @@ pub(crate) struct ReceiveArgs {
     /// decrypted are kept
     #[arg(long)]
     pub(crate) ack: bool,
-    /// Also acknowledge messages that cannot be decrypted, which loses them permanently
+    /// With --ack, also acknowledge messages that cannot be decrypted; this deletes them
+    /// permanently
     #[arg(long, requires = "ack")]
     pub(crate) discard: bool,
-    /// Maximum time to wait for the first message, up to 60s
+    /// Maximum time to wait for a message if the mailbox is empty, up to 60s
     #[arg(long, value_name = "DURATION", default_value = "0s", conflicts_with = "follow",
         value_parser = humantime::parse_duration)]
     pub(crate) wait: Duration,
@@ -150,13 +154,13 @@ pub(crate) struct ReceiveArgs {
 /// The values of `--priority`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum PriorityArg {
-    /// Delivered after all other messages
+    /// Deliver the message after messages of all other priorities
     Low,
-    /// The default priority
+    /// Deliver the message with the default priority
     Normal,
-    /// Delivered before normal messages
+    /// Deliver the message before messages of normal and low priority
     High,
-    /// Delivered before all other messages
+    /// Deliver the message before messages of all other priorities
     Urgent,
 }
 
@@ -203,7 +207,7 @@ pub(crate) struct FileSendArgs {
     /// Path of the file to send
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
-    /// Maximum time to keep retrying each chunk, such as 20m
+    /// Maximum time to keep retrying the upload of each chunk of the file, such as 20m
     #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }
@@ -226,22 +230,22 @@ pub(crate) struct ContactArgs {
 /// The subcommands of `contact`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContactCommand {
-    /// Print this device's contact as a link and a QR code
+    /// Print this device's contact (its id and public key) as a link and a QR code
     Show {
         /// Options that identify the local device.
         #[command(flatten)]
         local: LocalDeviceArgs,
     },
-    /// Add another device's contact
+    /// Save another device's id and public key, so that you can exchange encrypted messages with it
     Add {
-        /// Options that identify the local device.
+        /// The options that select the device whose list of contacts is changed.
         #[command(flatten)]
         local: LocalDeviceArgs,
         /// Link printed by `contact show` on the other device, or a file that contains the link
         #[arg(value_name = "LINK")]
         contact: String,
     },
-    /// List this device's contacts
+    /// List the other devices whose public keys this device has saved
     List {
         /// Options that identify the local device.
         #[command(flatten)]
@@ -252,20 +256,21 @@ pub(crate) enum ContactCommand {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Senders to accept in addition to approved senders
+        /// Which senders this device accepts messages from, in addition to those allowed with
+        /// `contact approve`
         #[arg(value_enum)]
         accept: SenderPolicyArg,
     },
-    /// Allow a sender, regardless of this device's policy
+    /// Always accept messages from a sender, whatever was set with `contact policy`
     Approve {
-        /// Options for the local device and the nodes to connect to.
+        /// The options that select the local device and the cluster nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
         /// Id of the sender's device
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Block a sender
+    /// Reject all messages from a sender
     Block {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -274,7 +279,7 @@ pub(crate) enum ContactCommand {
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Remove a sender from the approved and blocked lists
+    /// Undo `contact approve` or `contact block` for a sender
     Reset {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -285,15 +290,16 @@ pub(crate) enum ContactCommand {
     },
 }
 
-/// The senders that a device accepts in addition to those it has approved.
+/// The values of `contact policy`. They select which senders a device accepts messages from, in
+/// addition to the senders that it approved individually.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SenderPolicyArg {
-    /// Accept all senders
+    /// Accept messages from all senders
     Everyone,
-    /// Accept a sender only after this device has sent it a message; messages sent before choosing
-    /// this policy do not count
+    /// Accept messages only from devices that this device has sent a message to since this policy
+    /// was set
     Contacted,
-    /// Accept only approved senders
+    /// Accept messages only from senders that were allowed with `contact approve`
     Approved,
 }
 
@@ -330,7 +336,7 @@ pub(crate) struct FileGetArgs {
     /// Path to save the file to, which must not exist yet
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
-    /// Maximum time to keep retrying each chunk, such as 20m
+    /// Maximum time to keep retrying the download of each chunk of the file, such as 20m
     #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }

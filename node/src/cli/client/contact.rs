@@ -90,7 +90,8 @@ fn set_contact_state(
     send_update(gateway, async |client| client.set_contact(&other, state).await)
 }
 
-/// Sends a sender policy update to the cluster and prints a confirmation.
+/// Sends `request`, which changes the senders that the device accepts messages from. Then prints a
+/// confirmation.
 fn send_update(
     gateway: &GatewayArgs,
     request: impl AsyncFn(&Client) -> Result<(), ClientError>,

@@ -23,7 +23,7 @@ use crate::{
 /// The file name extension of contact files.
 const EXTENSION: &str = "contact";
 
-/// The contact files of a device.
+/// The local files in which a device keeps the ids and public keys of other devices (its contacts).
 #[derive(Debug, Clone)]
 pub(super) struct ContactStore {
     dir: PathBuf,
@@ -33,7 +33,8 @@ pub(super) struct ContactStore {
 }
 
 impl ContactStore {
-    /// Returns the contact store in the directory that contains `key_file`.
+    /// Returns the store of contacts (other devices' ids and public keys) in the directory that
+    /// contains `key_file`.
     pub(super) fn for_key_file(key_file: &Path) -> anyhow::Result<Self> {
         let own_path = key_file.with_extension(EXTENSION);
         if own_path == key_file {
@@ -48,7 +49,8 @@ impl ContactStore {
         Ok(Self { dir, own_path, key_file: key_file.to_owned() })
     }
 
-    /// Loads the key that decrypts copies of messages addressed to a linked device.
+    /// Loads the private key of `device`, which is linked with this device. The key decrypts the
+    /// copies that this device receives of messages for `device`.
     pub(super) fn linked_device_key(
         &self,
         device: &DeviceId,
@@ -117,7 +119,8 @@ impl ContactStore {
         Ok(found)
     }
 
-    /// Stores a contact. Fails if a different key is already stored for the same device.
+    /// Saves another device's id and public key in a file. Fails if a different key is already
+    /// saved for that device.
     pub(super) fn add(&self, contact: &Contact) -> anyhow::Result<()> {
         if let Some((file, existing)) = self.find_file(&contact.device)? {
             if existing == *contact {
@@ -161,7 +164,7 @@ pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
     }
 }
 
-/// Returns the device's encryption key and contact store.
+/// Returns the device's encryption key, and the store that holds the public keys of other devices.
 pub(super) fn open(
     device: &DeviceId,
     key: &DeviceKey,
@@ -178,7 +181,8 @@ pub(super) fn linked_key_path(key_file: &Path, device: &DeviceId) -> PathBuf {
     key_file.with_extension(format!("{}.linked", &name[..16]))
 }
 
-/// Loads the key that decrypts copies of messages addressed to a linked device.
+/// Loads the private key of `device`, which is linked with this device. The key decrypts the copies
+/// that this device receives of messages for `device`.
 fn load_linked_key(key_file: &Path, device: &DeviceId) -> Result<DeviceEncryptionKey, String> {
     let path = linked_key_path(key_file, device);
     let text = match fs::read_to_string(&path).map(Zeroizing::new) {

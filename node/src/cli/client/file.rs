@@ -28,8 +28,8 @@ use crate::{
 /// Number of bytes transferred per request. Chunks are small so that a dropped connection loses
 /// little progress.
 const CHUNK_BYTES: usize = 512 * 1024;
-/// Maximum number of chunks that the server accepts per file. Large files use larger chunks to stay
-/// within this limit.
+/// Maximum number of chunks into which an uploaded file may be split. The server enforces this
+/// limit, so the client uses larger chunks for large files.
 const MAX_CHUNKS: u64 = 4096;
 
 /// Runs `heliograph file`.

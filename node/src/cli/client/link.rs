@@ -51,7 +51,8 @@ pub(crate) struct LinkArgs {
 /// The subcommands of `link`.
 #[derive(Debug, Subcommand)]
 enum LinkCommand {
-    /// Print a link code and wait for the other device to use it
+    /// Print a code for linking another device to this device, and wait until the other device uses
+    /// the code
     Offer {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -62,7 +63,7 @@ enum LinkCommand {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Link code printed by `link offer` on the other device
+        /// The code that `link offer` printed on the other device
         #[arg(value_name = "CODE")]
         code: String,
     },
@@ -72,7 +73,7 @@ enum LinkCommand {
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// Unlink a device, in both directions
+    /// Remove the link with another device, so that neither receives copies of the other's messages
     Remove {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -141,7 +142,8 @@ async fn accept_link(gateway: &GatewayArgs, code: LinkCode) -> Result<(), ExitEr
     save_link(gateway, &peer_key.or_exit(ExitReason::Remote)?)
 }
 
-/// Saves the linked device's decryption key and prints a confirmation.
+/// Saves the decryption key of the device that was just linked with this device, and prints a
+/// confirmation.
 fn save_link(gateway: &GatewayArgs, peer_key: &DeviceEncryptionKey) -> Result<(), ExitError> {
     let device = peer_key.contact().device;
     let path = linked_key_path(&gateway.device.key_file, &device);

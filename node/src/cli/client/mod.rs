@@ -33,7 +33,7 @@ pub(crate) use self::{
 };
 use crate::exit::{ExitError, ExitReason, OrExit as _};
 
-/// Builds one client, without an API key, for each URL in `--url`.
+/// Builds one HTTP client for each node URL in `--url`. The clients have no API key yet.
 fn build_clients(args: &GatewayArgs) -> Result<Vec<Client>, ExitError> {
     let gateway_name = args.gateway_name.clone();
     let mut config = ClientConfig { gateway_name, ..ClientConfig::default() };

@@ -46,11 +46,11 @@ fn format_sent(message: &OutgoingMessage, receipt: &SendReceipt) -> String {
 /// The result of trying to decrypt a received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum EncryptionStatus {
-    /// The message is not encrypted, so it could have been forged in transit.
+    /// The received message is not encrypted, so its content or sender could have been forged.
     Plaintext,
-    /// The message was decrypted, which also authenticates its sender.
+    /// The received message was decrypted successfully, which also proves who sent it.
     Decrypted,
-    /// The message is encrypted, and decryption failed for the given reason.
+    /// The received message is encrypted and could not be decrypted. The string gives the reason.
     Undecryptable(String),
 }
 
@@ -183,7 +183,8 @@ pub(super) fn format_timestamp(seconds: u64) -> impl std::fmt::Display {
 /// The last second of the year 9999, the latest time that RFC 3339 can represent.
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
-/// Returns the content as text if it is safe to print on a terminal, and as Base64 otherwise.
+/// Returns a message's content as text if it is safe to print on a terminal, and as Base64
+/// otherwise.
 fn to_printable(content: &[u8]) -> String {
     match std::str::from_utf8(content) {
         // Indent continuation lines, so that a sender cannot forge a line that appears to be

@@ -55,13 +55,13 @@ pub(crate) fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
     })
 }
 
-/// The reason why `receive` stopped early.
+/// The reason why `heliograph receive` stopped before it had printed all messages.
 enum ReceiveError {
-    /// Standard output was closed by its reader.
+    /// The program that reads this command's standard output, such as `head`, has closed the pipe.
     OutputClosed,
-    /// A request to the cluster failed.
+    /// A request to the cluster failed while fetching or acknowledging messages.
     Remote(ClientError),
-    /// Writing the output or registering the device failed.
+    /// The command could not print a message, or could not register the device with the cluster.
     Local(ExitError),
 }
 
@@ -80,7 +80,7 @@ impl From<io::Error> for ReceiveError {
     }
 }
 
-/// Fetches and prints all pending messages, one page at a time.
+/// Fetches and prints all messages that are waiting in the device's mailbox, one page at a time.
 async fn fetch_pending(
     args: &ReceiveArgs,
     session: &mut DeviceSession,
@@ -171,8 +171,8 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
     Ok(())
 }
 
-/// Prints the events from one WebSocket connection until it closes. Returns `Ok` with the cause if
-/// reconnecting may succeed.
+/// Prints the messages and other events from one WebSocket until it closes. If reconnecting may
+/// succeed, returns `Ok` with the error that closed the connection.
 async fn print_events(
     args: &ReceiveArgs,
     keys: (&DeviceEncryptionKey, &ContactStore),
@@ -214,8 +214,8 @@ async fn print_events(
     Ok(ClientError::ConnectionLost)
 }
 
-/// The highest message sequence number received so far for each priority. It is used to recognize
-/// messages that are delivered again.
+/// The highest message sequence number that `receive --follow` has seen for each priority. The
+/// command uses these numbers to avoid printing a redelivered message twice.
 #[derive(Default)]
 struct SeenSeqs(BTreeMap<Priority, u64>);
 

@@ -35,7 +35,8 @@ pub(crate) struct RecoveryArgs {
 /// The subcommands of `recovery`.
 #[derive(Debug, Subcommand)]
 enum RecoveryCommand {
-    /// Create and print a recovery code for this device
+    /// Create and print a recovery code, with which a new device can take over this device's id if
+    /// this device is lost
     Create {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
@@ -44,13 +45,15 @@ enum RecoveryCommand {
         #[arg(long, value_name = "CODE")]
         old: Option<String>,
     },
-    /// Take over a device id with a new key, which revokes the old device's access
+    /// Use a recovery code to transfer a lost device's id to a new key; the lost device can then no
+    /// longer connect
     Use {
-        /// Options for the device and the nodes to connect to. The key must differ from the lost
-        /// device's key.
+        /// The options that select the device to recover and the cluster nodes to connect to. The
+        /// key file must hold a new key, and not the key of the lost device.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Recovery code (default: read from standard input)
+        /// The code that `recovery create` printed for the lost device (default: read from standard
+        /// input)
         #[arg(value_name = "CODE")]
         code: Option<String>,
     },

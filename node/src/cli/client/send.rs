@@ -24,7 +24,7 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum ContentError {
-    /// The content exceeds the maximum message size.
+    /// The content of the message to send exceeds the maximum message size.
     #[error("the message exceeds the limit of {MAX_CONTENT_BYTES} bytes")]
     TooLarge,
 }

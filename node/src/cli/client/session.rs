@@ -38,13 +38,14 @@ struct ApiKeyFile {
     api_key: String,
 }
 
-/// A device's keys and contacts, and its clients for the configured nodes.
+/// Everything that a command needs to act as a device: the device's keys, its contacts, and one
+/// HTTP client per cluster node.
 pub(super) struct DeviceSession {
-    /// One client per node URL, each configured with the API key.
+    /// One HTTP client for each node URL. Each client authenticates with the device's API key.
     pub(super) clients: Vec<Client>,
     /// The id of the local device.
     pub(super) device: DeviceId,
-    /// The key that encrypts and decrypts the device's messages.
+    /// The key pair with which the device encrypts and decrypts messages.
     pub(super) encryption_key: DeviceEncryptionKey,
     /// The device's contacts.
     pub(super) contacts: ContactStore,
@@ -64,7 +65,8 @@ impl DeviceSession {
         Ok(session)
     }
 
-    /// Opens a session by taking over a device id with its recovery code.
+    /// Uses a recovery code to transfer a lost device's id to the local key, and returns a session
+    /// for that device.
     pub(super) async fn recover(
         args: &GatewayArgs,
         code: &RecoveryCode,
@@ -154,8 +156,9 @@ impl DeviceSession {
     }
 }
 
-/// Sends a request, failing over between nodes until `timeout`. Registers the device again if its
-/// API key is rejected.
+/// Sends a request, and retries it on the next node after each temporary failure until `timeout`
+/// has passed. If the cluster rejects the API key, registers the device again and repeats the
+/// request.
 pub(super) async fn call_with_retry<T>(
     session: &mut DeviceSession,
     timeout: Duration,

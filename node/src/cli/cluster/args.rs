@@ -13,10 +13,10 @@ use heliograph_cluster_api::{
 
 use crate::cli::console::OutputFormat;
 
-/// Arguments of `cluster`.
+/// Command-line arguments of `heliograph cluster`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// The subcommand to run.
+    /// The subcommand of `heliograph cluster` to run.
     #[command(subcommand)]
     pub(super) command: ClusterCommand,
 }
@@ -35,9 +35,9 @@ pub(super) enum ClusterCommand {
     /// Transfer a node's Raft leaderships to other nodes until it restarts; the node keeps its
     /// replicas
     Drain(DrainArgs),
-    /// Return a drained node to service, or cancel a node's removal
+    /// Undo `cluster drain` so that a node serves clients again, or cancel a node's removal
     Undrain(NodeChangeArgs),
-    /// Move a node's replicas to other nodes and remove it from the cluster
+    /// Move a node's replicas to other nodes, and then remove the node from the cluster
     Remove(NodeChangeArgs),
     /// Change a cluster setting
     Set(SetArgs),
@@ -53,17 +53,19 @@ pub(super) enum ClusterCommand {
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
-    /// Set the date that the cluster uses for expiring data to the wall clock, after the wall clock
-    /// has jumped
+    /// Correct the cluster's internal clock, which decides when data expires, after the system
+    /// clock has jumped
     #[command(subcommand)]
     Clock(ClockCommand),
     /// Show the audit log of recent operator actions
     Audit(StatusArgs),
     /// Rebalance replicas and leaders now, without waiting for gradual automatic rebalancing
     Rebalance(RebalanceArgs),
-    /// Enable the new release's features once all nodes run it (prevents rollback)
+    /// Enable the features of a new release after all nodes were upgraded; nodes can then no longer
+    /// be downgraded
     FinishUpgrade(StatusArgs),
-    /// Rebuild quorums from stopped nodes after a permanent loss of the majority (LOSES DATA)
+    /// Restore Raft quorum from the stopped surviving nodes after a majority of nodes was lost
+    /// permanently (LOSES DATA)
     Recover(RecoverQuorumArgs),
 }
 
@@ -77,10 +79,10 @@ pub(super) enum ClockCommand {
     /// an outage of more than 1 hour, or after a slow clock was corrected. Check the time on the
     /// nodes first: deleted data cannot be recovered.
     Confirm(StatusArgs),
-    /// Move the date that the cluster uses for expiring data back to the wall clock, if that date
-    /// is in the future
+    /// Set the cluster's internal clock back to the system time, if that clock is ahead
     ///
-    /// Nothing is deleted. Messages and files keep their remaining retention time.
+    /// The internal clock decides when data expires. Nothing is deleted. Messages and files keep
+    /// their remaining retention time.
     Reset(StatusArgs),
 }
 
@@ -138,10 +140,11 @@ pub(super) struct JoinArgs {
 /// Arguments of the commands that replace, drain, undrain or remove a node.
 #[derive(Debug, Args)]
 pub(super) struct NodeChangeArgs {
-    /// Id of the node
+    /// Id of the cluster node that the command acts on
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
+    /// Wait until the change to the node is complete; Ctrl-C stops waiting but does not cancel the
+    /// change
     #[arg(long)]
     pub(super) wait: bool,
     /// Options for connecting to the admin API.
@@ -159,7 +162,7 @@ pub(super) struct DrainArgs {
     /// Keep the node drained even after it restarts, until you run `cluster undrain`
     #[arg(long)]
     pub(super) until_undrain: bool,
-    /// The node to drain and the options for connecting to the admin API.
+    /// The id of the node to take out of service, and the options for connecting to the admin API.
     #[command(flatten)]
     pub(super) change: NodeChangeArgs,
 }
@@ -240,7 +243,8 @@ pub(super) enum DeadLettersCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Delete a dead letter permanently, without delivering it
+    /// Permanently delete a dead letter (an internal message that keeps failing), without
+    /// delivering it
     Drop {
         /// Id of a dead letter, as shown by `dead-letters list`
         #[arg(value_name = "ID")]
@@ -294,7 +298,8 @@ pub(super) struct SalvageArgs {
     /// clear the alarm
     #[arg(long)]
     pub(super) discard: bool,
-    /// Delete the saved replica copies even if they hold messages that were not recovered
+    /// With --discard, delete the node's saved copies of diverged replicas even if some of their
+    /// messages were not recovered
     #[arg(long, requires = "discard")]
     pub(super) yes_lose_data: bool,
     /// Options for connecting to the admin API.
@@ -322,10 +327,12 @@ pub(super) struct RebalanceArgs {
          quorum."
 )]
 pub(super) struct RecoverQuorumArgs {
-    /// Data directory of a stopped surviving node; repeat the flag for each survivor
+    /// Data directory of a node that survived and is now stopped; repeat the flag for each such
+    /// node
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
-    /// Apply the recovery plan and accept the data loss
+    /// Perform the quorum recovery and accept that data is lost; without this flag, only the plan
+    /// is printed
     #[arg(long)]
     pub(super) yes_lose_data: bool,
     /// Output format

@@ -1,4 +1,5 @@
-//! The admin API client used by the operator commands, with failover between nodes.
+//! The client with which operator commands call the admin API. If one node fails, the client tries
+//! the next node.
 
 use std::{
     fs,
@@ -29,11 +30,12 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Delay before retrying a rate-limited request if the response has no `Retry-After` value.
+/// Delay before retrying an admin API request that was rejected by a rate limit. Used only if the
+/// response has no `Retry-After` value.
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// The admin URL of a node that was installed from a package on this machine, as configured by
-/// `init-tls`.
+/// The default URL of the admin API. A node on this machine listens there if it uses the
+/// configuration that `init-tls` generates.
 const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7401";
 const DEFAULT_TOKEN_FILE: &str = "/etc/heliograph/admin-token";
 
@@ -41,13 +43,14 @@ const DEFAULT_TOKEN_FILE: &str = "/etc/heliograph/admin-token";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum EndpointError {
-    /// No `heliograph dev` cluster is running in the data directory.
+    /// No `heliograph dev` cluster is running in the directory given by `--data-dir`.
     #[error("`heliograph dev` is not running in {0}: start it, or specify a cluster with --url")]
     DevNotRunning(PathBuf),
     /// The running `heliograph dev` is an earlier release that has no admin API.
     #[error("the `heliograph dev` cluster in {0} has no admin port: restart it with this release")]
     DevTooOld(PathBuf),
-    /// No cluster was specified, and the default token file is missing or inaccessible.
+    /// The command line does not say which cluster to connect to, and the default admin token file
+    /// is missing or inaccessible.
     #[error(
         "no cluster specified: pass --url and --token-file, or the --data-dir of `heliograph \
          dev`. For a node installed from a package, run this command as root"
@@ -55,7 +58,8 @@ enum EndpointError {
     NotSpecified,
 }
 
-/// An admin API client that fails over between the configured nodes.
+/// A client for a cluster's admin API. If a request fails on one node, the client tries the next
+/// configured node.
 pub(crate) struct ClusterClient {
     clients: Vec<AdminClient>,
 }
@@ -91,7 +95,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.status().await).await
     }
 
-    /// Invites, replaces, drains, undrains or removes a node.
+    /// Applies `change` to a node: lets it join or rejoin, takes it out of service, returns it to
+    /// service, or removes it from the cluster.
     pub(super) async fn change_node(
         &self,
         node: NodeNumber,
@@ -124,7 +129,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.invitations().await).await
     }
 
-    /// Revokes an invitation.
+    /// Revokes an invitation, so that no more devices can register with it.
     pub(crate) async fn revoke_invitation(&self, id: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.revoke_invitation(id).await).await
     }
@@ -160,7 +165,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.gateways().await).await
     }
 
-    /// Pauses or resumes a gateway's transmissions.
+    /// Stops or resumes sending messages through a Meshtastic gateway radio.
     pub(crate) async fn pause_gateway(&self, node: &str, is_paused: bool) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| {
             client.set_gateway_paused(node, is_paused).await
@@ -184,7 +189,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
     }
 
-    /// Removes a gateway and revokes its password.
+    /// Removes a Meshtastic gateway radio from the cluster, and revokes its MQTT password.
     pub(crate) async fn remove_gateway(&self, node: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.remove_gateway(node).await).await
     }
@@ -206,7 +211,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.unhide_records(key).await).await
     }
 
-    /// Lists the hidden Mosaic users and records.
+    /// Lists the Mosaic users and records that an operator has hidden from clients.
     pub(crate) async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.hidden_records().await).await
     }
@@ -240,7 +245,7 @@ impl ClusterClient {
             .await
     }
 
-    /// Removes a user from this Mosaic server.
+    /// Removes a user from the list of users whose records the cluster's Mosaic server accepts.
     pub(crate) async fn remove_mosaic_user(&self, key: &str) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.remove_mosaic_user(key).await).await
     }
@@ -253,7 +258,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.mosaic_users(after).await).await
     }
 
-    /// Lists one page of stored Mosaic data.
+    /// Returns one page of a report on how much stored Mosaic data matches `selector`.
     pub(crate) async fn mosaic_usage(
         &self,
         selector: &MosaicSelector,
@@ -282,7 +287,7 @@ impl ClusterClient {
             .await
     }
 
-    /// Returns one page of registered devices.
+    /// Returns one page of the list of devices that are registered with the cluster.
     pub(crate) async fn devices(
         &self,
         include_names: bool,
@@ -292,12 +297,12 @@ impl ClusterClient {
             .await
     }
 
-    /// Returns the details of a device.
+    /// Returns the status, storage usage and quotas of a registered device.
     pub(crate) async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ExitError> {
         self.call(can_retry_idempotent, async |client| client.device(device).await).await
     }
 
-    /// Bans or unbans a device.
+    /// Bans a device from using the cluster, or lifts the ban if `is_banned` is `false`.
     pub(crate) async fn set_banned(
         &self,
         device: &str,
@@ -311,7 +316,8 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.set_quota(device, quota).await).await
     }
 
-    /// Reserves device ids for the owners of the given public keys.
+    /// Imports pairs of device id and public key. Each id is then reserved for the owner of its
+    /// key.
     pub(crate) async fn import_devices(
         &self,
         devices: &[(String, String)],
@@ -319,12 +325,14 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.import_devices(devices).await).await
     }
 
-    /// Lists the pending requests to take over a device id.
+    /// Lists the requests to transfer a device id to a new key that are waiting for an operator's
+    /// approval.
     pub(crate) async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.takeover_requests().await).await
     }
 
-    /// Returns the issues that need an operator, such as dead letters and low disk space.
+    /// Returns the problems that an operator must resolve, such as low disk space and internal
+    /// messages that keep failing (dead letters).
     pub(super) async fn pending_issues(&self) -> Result<PendingIssues, ExitError> {
         self.call(can_retry_idempotent, async |client| client.pending_issues().await).await
     }
@@ -358,7 +366,8 @@ impl ClusterClient {
             .await
     }
 
-    /// Deletes the stored CA, which disables automatic certificate renewal.
+    /// Deletes the CA that is stored in the cluster. Nodes then stop renewing their certificates
+    /// automatically.
     pub(super) async fn delete_ca(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.delete_ca().await).await
     }
@@ -385,7 +394,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.accept_blob_loss().await).await
     }
 
-    /// Starts rebalancing replicas and leaders.
+    /// Starts distributing replicas and Raft leaders evenly over the nodes.
     pub(super) async fn rebalance(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.rebalance().await).await
     }
@@ -396,12 +405,13 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.adjust_clock(action).await).await
     }
 
-    /// Finishes an upgrade, which enables the features of the new release.
+    /// Finishes an upgrade of the cluster to a new release, which enables the features of that
+    /// release.
     pub(super) async fn finish_upgrade(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.finish_upgrade().await).await
     }
 
-    /// Asks the leader of every Raft group to write a snapshot for a backup.
+    /// Starts a backup by asking the leader of every Raft group to write a snapshot.
     pub(crate) async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ExitError> {
         let request = async |client: AdminClient| client.start_backup().await;
         self.call_with_backoff(request).await.map_err(|error| self.remote_error(error))
@@ -443,10 +453,12 @@ impl ClusterClient {
         }
     }
 
-    /// Reads one chunk of a blob. Returns an empty chunk if the blob has been deleted.
+    /// Reads one chunk of a blob (a large message or a file) for a backup. Returns an empty chunk
+    /// if the blob has been deleted.
     pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
-        /// Maximum number of attempts to read a chunk while no replica that has it responds. The
-        /// attempts together take longer than a node restart.
+        /// Maximum number of attempts to read a chunk of a large message or file while all replicas
+        /// that store it are unreachable. Together, the attempts take longer than a node needs to
+        /// restart.
         const MAX_ATTEMPTS: u32 = 30;
         const RETRY_DELAY: Duration = Duration::from_secs(1);
         for _ in 0..MAX_ATTEMPTS {
@@ -463,7 +475,8 @@ impl ClusterClient {
         Err(self.remote_error(ClientError::Timeout))
     }
 
-    /// Sends a request that is safe to repeat. Waits and retries if the node rate-limits it.
+    /// Sends an idempotent admin API request. If a rate limit rejects the request, waits and sends
+    /// it again.
     async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(AdminClient) -> F,
@@ -478,7 +491,8 @@ impl ClusterClient {
         }
     }
 
-    /// Tries a request on each node in turn, for as long as `should_retry` accepts the error.
+    /// Sends an admin API request to one node after another. Stops when a node succeeds, or when
+    /// `should_retry` returns `false` for the error.
     async fn call<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         should_retry: impl Fn(&ClientError) -> bool,
@@ -517,8 +531,9 @@ fn can_retry_idempotent(error: &ClientError) -> bool {
     matches!(error, ClientError::ConnectionLost | ClientError::Timeout) || was_not_executed(error)
 }
 
-/// Returns `true` if the request was definitely not executed, so any request may be retried on
-/// another node. The node was unreachable, or had no cluster or leader yet.
+/// Returns `true` if `error` shows that the request was not executed: the node was unreachable, or
+/// had no cluster or leader yet. Even a request that is not idempotent may then be retried on
+/// another node.
 fn was_not_executed(error: &ClientError) -> bool {
     match error {
         ClientError::Connect(_) => true,

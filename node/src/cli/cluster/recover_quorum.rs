@@ -1,5 +1,6 @@
-//! `heliograph cluster recover`: rebuilds quorums from the data directories of stopped surviving
-//! nodes.
+//! `heliograph cluster recover`: restores Raft quorum after a majority of nodes was lost
+//! permanently. The command works on the data directories of the surviving nodes, which must be
+//! stopped.
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ use heliograph_cluster::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum RecoverArgsError {
-    /// The `--yes-lose-data` flag is missing.
+    /// The operator did not confirm the quorum recovery with `--yes-lose-data`.
     #[error(
         "nothing was changed: review the recovery plan, make sure that the lost nodes can never \
          start again, then run the command with --yes-lose-data"
@@ -33,7 +34,7 @@ enum RecoverArgsError {
     /// Two data directories belong to the same node.
     #[error("two data directories belong to node {0}: specify each surviving node once")]
     DuplicateNode(NodeId),
-    /// The data directories belong to different clusters.
+    /// The data directories that were passed to `cluster recover` belong to different clusters.
     #[error("{0} belongs to a different cluster than the first data directory")]
     ClusterMismatch(PathBuf),
 }
@@ -70,7 +71,8 @@ async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(),
     Ok(())
 }
 
-/// Locks and opens each survivor's data directory. Fails if a running node holds the lock.
+/// Locks and opens the data directory of each surviving node, for quorum recovery. Fails if one of
+/// those nodes is still running.
 fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDir>), ExitError> {
     let (mut survivors, mut locks): (Vec<Survivor>, Vec<DataDir>) = (Vec::new(), Vec::new());
     let mut cluster_id = None;
@@ -87,8 +89,9 @@ fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDi
                 RecoverArgsError::DuplicateNode(node),
             ));
         }
-        // Open the stores with the default settings instead of the node's configuration. The
-        // default limits are sufficient, because quorum recovery writes only a few bytes.
+        // Open the node's stores with the default storage settings, without reading its
+        // configuration file. The default limits are sufficient, because quorum recovery writes
+        // only a few bytes.
         let stores = serve::open_stores(&StorageSection::default(), &dir)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);

@@ -27,8 +27,9 @@ const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
 /// than the usual warning period.
 const ACME_WARNING_DAYS: u64 = 7;
 
-/// The text that explains replica names such as `2#1`, which [`format_replicas`] produces. It is
-/// printed only if the cluster status contains such a name.
+/// A footnote in the cluster status that explains replica names such as `2#1`, which
+/// [`format_replicas`] produces. The number after `#` increases when the replica is discarded and
+/// copied again. The footnote is printed only if the status contains such a name.
 const INCARNATION_LEGEND: &str = "\nReplicas are listed by node id. 2#1 is incarnation 1 of the \
     replica on node 2.\nThe incarnation increases when a replica is re-seeded.\n";
 
@@ -70,7 +71,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     text
 }
 
-/// Formats the settings as a table of names, values and descriptions.
+/// Formats the cluster settings as a table of names, values and descriptions.
 pub(super) fn format_settings(settings: &[Setting]) -> String {
     let mut rows = vec![["SETTING", "VALUE", "DESCRIPTION"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(|setting| {
@@ -145,7 +146,8 @@ fn format_nodes(nodes: &[NodeStatus]) -> String {
     text
 }
 
-/// Formats one line per certificate kind, for the certificate that expires first.
+/// Formats one line for each kind of TLS certificate. The line names the node whose certificate of
+/// that kind expires first.
 fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
     use CertificateKind::{Acme, Ca, Client, Peer};
     let line = |kind| {
@@ -288,7 +290,7 @@ fn format_replicas(replicas: &[ReplicaStatus]) -> String {
     }
 }
 
-/// Formats rows as a left-aligned table, with two spaces between columns.
+/// Formats rows of text as a table with left-aligned columns, separated by two spaces.
 pub(super) fn format_table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

@@ -1,5 +1,6 @@
-//! `heliograph cluster salvage`: recovers messages from the copies that a node saved when its
-//! replicas diverged from the majority.
+//! `heliograph cluster salvage`: recovers messages from diverged replicas. When a replica's data
+//! differs from the majority of its Raft group, the node saves a copy of that replica. This command
+//! reads those copies.
 
 use anyhow::{Context as _, anyhow};
 use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};

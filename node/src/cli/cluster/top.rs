@@ -13,7 +13,7 @@ use crate::{
     signals::Signals,
 };
 
-/// Interval between status requests.
+/// Interval at which `heliograph top` fetches and redraws the cluster status.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Terminal height to assume if the actual height is unknown.
 const DEFAULT_TERMINAL_ROWS: usize = 24;
@@ -50,7 +50,8 @@ async fn watch(args: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Renders a frame that overwrites the screen with as much of `text` as fits in `rows` lines.
+/// Returns the terminal output that replaces the screen's content with `text`. Lines that do not
+/// fit in `rows` rows are omitted.
 fn render_frame(text: &str, rows: usize) -> String {
     let total = text.trim_end().lines().count();
     // If the text does not fit, leave room for a last line that says how many lines were omitted.

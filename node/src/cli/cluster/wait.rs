@@ -18,32 +18,33 @@ use crate::{
 /// Interval between status requests. Moving a replica takes seconds or longer, so faster polling
 /// would not help.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time to keep waiting while no node responds.
+/// Maximum time that `--wait` keeps polling the cluster status while all nodes are unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reason why `--wait` stopped before the operation finished.
+/// The reason why a command with `--wait` stopped waiting before the change to the cluster was
+/// complete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum WaitError {
-    /// The user pressed Ctrl-C.
+    /// The user pressed Ctrl-C while the command was waiting for the cluster.
     #[error(
         "stopped waiting, but the operation continues: check its progress with `heliograph \
          cluster status`"
     )]
     Interrupted,
-    /// An operator canceled the removal with `undrain`.
+    /// An operator ran `cluster undrain`, which canceled the removal of the node.
     #[error("the removal of node {0} was canceled: see `heliograph cluster audit`")]
     RemovalCanceled(NodeNumber),
 }
 
-/// Waits until `condition` is met, and returns the status that satisfied it.
+/// Polls the cluster status until `condition` is met, and returns the last status.
 pub(super) async fn wait_for(
     client: &ClusterClient,
     condition: WaitCondition,
     signals: &mut Signals,
 ) -> Result<ClusterStatus, ExitError> {
     tokio::select! {
-        biased; // Check for Ctrl-C before polling the cluster.
+        biased; // If the user has pressed Ctrl-C, stop waiting without polling the cluster status again.
         () = wait_for_interrupt(signals) => {
             Err(ExitError::new(ExitReason::Interrupted, WaitError::Interrupted))
         }
@@ -77,8 +78,9 @@ async fn poll_until(
                 }
                 reporter.update(condition.blocker(&status), &bar);
                 if let Some(node) = condition.removable_node(&status) {
-                    // The leaving node has no replicas left, so remove it from the cluster. Ignore
-                    // a failure, because the next iteration sends the request again.
+                    // All replicas have moved off the node that is being removed, so ask the
+                    // cluster to finish the removal. Ignore a failure, because the next iteration
+                    // of this loop sends the request again.
                     let _ = client.change_node(node, &NodeChange::Remove).await;
                 }
             }
@@ -126,8 +128,9 @@ struct BlockerReporter {
 }
 
 impl BlockerReporter {
-    /// Takes the reason why the operation is blocked, according to the latest status poll. Prints
-    /// the reason if the previous poll found it too, unless it was just printed.
+    /// Records `blocker`: the reason why `--wait` cannot finish, according to the latest cluster
+    /// status. Prints the reason when two polls in a row have found it. The same reason is not
+    /// printed twice in a row.
     fn update(&mut self, blocker: Option<String>, bar: &ProgressBar) {
         let previous = std::mem::replace(&mut self.last_seen, blocker);
         if let Some(reason) = previous.filter(|reason| self.last_seen.as_ref() == Some(reason))

@@ -1,5 +1,5 @@
-//! Determines from the cluster status whether an operation has finished. This module performs no
-//! I/O.
+//! Determines from the cluster status whether an operation that `--wait` waits for, such as
+//! removing a node, has finished. This module performs no I/O.
 
 use heliograph_cluster_api::admin::{
     ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
@@ -8,14 +8,15 @@ use heliograph_cluster_api::admin::{
 /// The cluster state that a command waits for when it is run with `--wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitCondition {
-    /// The node is drained, and its groups remain available if it stops.
+    /// The given node has been taken out of service (drained), and its Raft groups remain available
+    /// if it stops.
     SafeToStop(NodeNumber),
     /// The given node serves requests again, and all voting replicas of every Raft group are
     /// healthy.
     FullyReplicated(NodeNumber),
-    /// The node is serving and is eligible to become a leader.
+    /// The given node serves requests and may become a Raft leader.
     Active(NodeNumber),
-    /// The node is no longer a member of the cluster.
+    /// The given node has been removed from the cluster.
     Removed(NodeNumber),
     /// The cluster is not moving any replica to another node, and has no such move planned.
     Balanced,
@@ -25,16 +26,17 @@ pub(super) enum WaitCondition {
 /// in the progress bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RemainingWork {
-    /// Number of groups, replicas or other units that `--wait` is still waiting for. Zero means
-    /// that the wait is over.
+    /// Number of things, such as Raft groups or replicas, that a command with `--wait` is still
+    /// waiting for. Zero means that the command can finish.
     pub(super) count: u64,
-    /// The word that the progress bar shows for the things being counted, such as "groups" or
+    /// The word with which the progress bar of `--wait` labels its count, such as "groups" or
     /// "replicas".
     pub(super) unit: &'static str,
 }
 
 impl WaitCondition {
-    /// Returns the work that remains until the condition is met.
+    /// Returns how many Raft groups, replicas, nodes or replica moves a command with `--wait` must
+    /// still wait for.
     pub(super) fn remaining_work(self, status: &ClusterStatus) -> RemainingWork {
         let find = |id: NodeNumber| status.nodes.iter().find(|node| node.id == id);
         let (count, unit) = match self {
@@ -76,7 +78,8 @@ impl WaitCondition {
         RemainingWork { count, unit }
     }
 
-    /// Returns the message to print when the condition is met.
+    /// Returns the message that a command with `--wait` prints when the cluster has reached the
+    /// awaited state.
     pub(super) fn success_message(self, status: &ClusterStatus) -> String {
         match self {
             Self::SafeToStop(id) => {
@@ -109,7 +112,7 @@ impl WaitCondition {
         }
     }
 
-    /// Returns the node that is being removed, if this condition waits for a removal.
+    /// If the command is waiting for the removal of a node, returns the id of that node.
     pub(super) fn leaving_node(self) -> Option<NodeNumber> {
         if let Self::Removed(id) = self { Some(id) } else { None }
     }
@@ -245,7 +248,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a cluster of three responding nodes in which node 2 is drained and node 1 leads.
+    /// Returns the status of a test cluster with three reachable nodes. Node 1 is the Raft leader,
+    /// and node 2 has been drained for a restart.
     fn drained_status(unhealthy: &[NodeNumber]) -> ClusterStatus {
         let node = |id: u16| {
             json!({"id": id, "address": "", "zone": "", "liveness": "live", "ready": true,

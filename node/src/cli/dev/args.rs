@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// Maximum number of local nodes, enough for five replicas and some spare nodes.
+/// Maximum number of nodes that `heliograph dev` can start. It is enough for five replicas and some
+/// spare nodes.
 const MAX_NODES: u16 = 9;
 
 /// Arguments of `dev`.
@@ -17,7 +18,7 @@ pub(crate) struct DevArgs {
     /// Directory for the nodes' data; reuse it to resume the same cluster
     #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
     pub(crate) data_dir: PathBuf,
-    /// Loopback HTTP port of the first node; the other nodes use the following ports
+    /// HTTP port of the first node on 127.0.0.1; each further node uses the next higher port
     #[arg(long, value_name = "PORT", default_value_t = 8080,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) http_port: u16,

@@ -51,7 +51,8 @@ const TOKEN_FILE: &str = "admin-token";
 const REPLACE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum time for a node to shut down cleanly.
 pub(super) const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of replicas per group, the same as the production default.
+/// Number of replicas per Raft group in a `heliograph dev` cluster. It equals the default for
+/// production clusters.
 const REPLICAS: u8 = 3;
 /// Size in bytes above which a node's log file is rotated at the next start. Only one rotated file
 /// is kept.
@@ -61,42 +62,44 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum LayoutError {
-    /// The existing cluster has a different number of nodes than `--nodes`.
+    /// The data directory holds a cluster whose number of nodes differs from the value of
+    /// `--nodes`.
     #[error(
         "{dir} holds a cluster of {found} nodes, but --nodes is {requested}; start it with \
          --nodes {found}, or choose another --data-dir"
     )]
     NodeCountMismatch {
-        /// The data directory.
+        /// The data directory of `heliograph dev` that holds the existing cluster.
         dir: PathBuf,
-        /// The number of nodes in the existing cluster.
+        /// The number of nodes in the cluster that the data directory already holds.
         found: usize,
-        /// The value of `--nodes`.
+        /// The number of nodes that the user requested with `--nodes`.
         requested: u16,
     },
     /// The last node's HTTP port would exceed 65535.
     #[error("--http-port {first} leaves no room for {nodes} ports below 65536")]
     HttpPortsOutOfRange {
-        /// The HTTP port of the first node.
+        /// The HTTP port of the first node, as given by `--http-port`.
         first: u16,
-        /// The number of nodes.
+        /// The number of nodes to start, each of which needs its own HTTP port.
         nodes: u16,
     },
-    /// The directory contains node or TLS files, but no `dev.json`.
+    /// The data directory was not created by `heliograph dev`: it contains node or TLS files, but
+    /// no `dev.json`.
     #[error(
         "{0} exists, but {STATE_FILE} is missing, so `heliograph dev` did not create this \
          directory; choose another --data-dir"
     )]
     NotDevDirectory(PathBuf),
-    /// The contents of `dev.json` are invalid.
+    /// `dev.json`, which stores the id and ports of the local cluster, has invalid content.
     #[error("{path} is corrupt; restore the file, or start a new cluster with another --data-dir")]
     CorruptState {
         /// The path of `dev.json`.
         path: PathBuf,
-        /// The parse error, if parsing failed.
+        /// The JSON error, if `dev.json` could not be parsed.
         source: Option<serde_json::Error>,
     },
-    /// Not enough loopback ports are free.
+    /// Too few ports on 127.0.0.1 are free to start the nodes of the local cluster.
     #[error("cannot find enough free loopback ports for the nodes")]
     NoFreePort,
 }
@@ -125,20 +128,21 @@ struct DevNodeState {
 }
 
 impl DevNodeState {
-    /// Returns the node's automatically assigned ports.
+    /// Returns the ports that `heliograph dev` chose for this node: the peer, admin, MQTT and
+    /// Mosaic ports.
     fn ports(&self) -> [Option<u16>; 4] {
         [Some(self.peer_port), self.admin_port, self.mqtt_port, self.mosaic_port]
     }
 }
 
-/// The addresses and paths of one local node.
+/// The listen addresses and file paths of one node in a `heliograph dev` cluster.
 #[derive(Debug, Clone)]
 pub(super) struct NodeLayout {
     /// The node id, starting at 1.
     pub(super) id: u16,
     /// The address for node-to-node traffic.
     pub(super) peer: SocketAddr,
-    /// The address of the client HTTP API.
+    /// The address on which the node serves the HTTP API for clients.
     pub(super) http: SocketAddr,
     /// The address of the admin API.
     pub(super) admin: SocketAddr,
@@ -201,7 +205,7 @@ impl NodeLayout {
 pub(super) struct DevLayout {
     /// The absolute path of the data directory.
     pub(super) dir: PathBuf,
-    /// The nodes, ordered by id.
+    /// The nodes of the local development cluster, ordered by id.
     pub(super) nodes: Vec<NodeLayout>,
     cluster_id: String,
 }
@@ -294,8 +298,8 @@ impl DevLayout {
             client: ClientSection {
                 tls: ClientTls::Off,
                 websocket_url: Some(format!("ws://{}/ws", node.http)),
-                // Let each frontend use all worker threads. A development cluster has no hostile
-                // clients, and a limit would slow down benchmarks.
+                // Let each protocol frontend, such as Mosaic, use all worker threads. A development
+                // cluster has no malicious clients, and a CPU limit would slow down benchmarks.
                 frontend_cpu_share: 100,
                 ..ClientSection::with_listen(node.http)
             },
@@ -311,7 +315,8 @@ impl DevLayout {
             },
             mosaic: MosaicSection { listen: Some(node.mosaic), ..MosaicSection::default() },
             push: PushSection::default(),
-            // All local clients are trusted, so disable the abuse limits.
+            // All clients of a development cluster are local and trusted, so disable the limits
+            // that protect against abusive clients.
             limits: LimitsSection {
                 sender_share: 100,
                 new_device_share: 100,
@@ -378,7 +383,8 @@ fn worker_threads(nodes: usize) -> u16 {
     u16::try_from(cpus / nodes.max(1)).unwrap_or(u16::MAX).max(1)
 }
 
-/// Loads `dev.json` from `dir`, or creates it for a new cluster of `count` nodes.
+/// Loads `dev.json`, which stores the id and ports of the local cluster, from `dir`. If the file is
+/// missing, creates it for a new cluster of `count` nodes.
 fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
     let path = dir.join(STATE_FILE);
     match fs::read(&path) {
@@ -504,8 +510,8 @@ fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests that the `dev` data directory persists across starts, and that mismatched directories
-    //! are rejected.
+    //! Tests that `heliograph dev` keeps its cluster across restarts, and that it rejects a data
+    //! directory that does not match its arguments.
 
     use super::*;
     use crate::config;

@@ -26,7 +26,7 @@ pub(crate) struct DevManifest {
 /// The URLs of one node in a running `dev` cluster.
 #[derive(Deserialize)]
 pub(crate) struct DevManifestNode {
-    /// The URL of the client HTTP API.
+    /// The URL at which this node serves the HTTP API for clients.
     pub(crate) http_url: String,
     /// The URL of the admin API.
     pub(crate) admin_url: Option<String>,
@@ -36,7 +36,8 @@ pub(crate) struct DevManifestNode {
     pub(crate) mosaic_url: Option<String>,
 }
 
-/// Reads the manifest of the `dev` cluster in `dir`. Returns `None` if no cluster is running there.
+/// Reads `cluster.json`, which describes the nodes that `heliograph dev` is running in `dir`.
+/// Returns `None` if no cluster is running there.
 pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<DevManifest>> {
     let path = dir.join(MANIFEST_FILE);
     let bytes = match fs::read(&path) {

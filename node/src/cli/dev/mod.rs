@@ -36,7 +36,7 @@ use crate::{
 /// The lock file that prevents two `dev` processes from sharing a data directory.
 const LOCK_FILE: &str = "dev.lock";
 
-/// An error that prevents the local cluster from starting.
+/// An error that prevents `heliograph dev` from starting its local cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum DevError {

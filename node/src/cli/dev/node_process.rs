@@ -24,27 +24,27 @@ const TAIL_BYTES: u64 = 8 << 10;
 /// Number of log lines to show when a node fails.
 const TAIL_LINES: usize = 8;
 
-/// What `heliograph dev` wants its node processes to do: run, shut down or stop immediately. The
-/// value only changes in that order.
+/// What `heliograph dev` wants its node processes to do. The value starts as `Run`, and can only
+/// advance to `Terminate` and then to `Kill`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DesiredState {
-    /// Keep running.
+    /// The node processes should keep running.
     Run,
     /// Shut down cleanly, with SIGTERM.
     Terminate,
-    /// Stop immediately, with SIGKILL.
+    /// The node processes should be killed immediately with SIGKILL.
     Kill,
 }
 
-/// A running node process.
+/// A running `heliograph serve` process that `heliograph dev` has started.
 pub(super) struct NodeProcess {
-    /// The node id.
+    /// The id of the cluster node that this process runs.
     pub(super) id: u16,
     /// The process id.
     pub(super) pid: u32,
     child: Child,
-    /// The write end of the node's standard input. The node exits when this pipe closes, so it
-    /// never outlives the supervisor.
+    /// The write end of the pipe to the node's standard input. The node exits when this pipe
+    /// closes, so it cannot keep running after `heliograph dev` has exited.
     _stdin: Option<ChildStdin>,
 }
 
@@ -61,8 +61,8 @@ impl NodeProcess {
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which then
-            // stops the nodes.
+            // Start the node in its own process group, so that Ctrl-C reaches only
+            // `heliograph dev`. That process then stops the nodes.
             .process_group(0)
             .kill_on_drop(true);
         for (name, _) in std::env::vars_os() {
@@ -77,7 +77,8 @@ impl NodeProcess {
         Ok(Self { id: node.id, pid, child, _stdin: stdin })
     }
 
-    /// Waits for the process to exit, and terminates or kills it when the desired state changes.
+    /// Waits for the node process to exit. Meanwhile, sends it SIGTERM or SIGKILL when `desired_rx`
+    /// requests that.
     pub(super) async fn run(
         mut self,
         mut desired_rx: watch::Receiver<DesiredState>,

@@ -8,12 +8,14 @@ use std::{
 /// Start of the range from which ports are picked. The range is below the ephemeral ports (32768
 /// and up on Linux), so a saved port is likely to be free at the next start.
 const PORT_RANGE_START: u16 = 20_000;
-/// Exclusive end of the range from which ports are picked.
+/// The end (exclusive) of the range from which `heliograph dev` picks ports for its nodes.
 const PORT_RANGE_END: u16 = 32_000;
-/// Number of candidates to try for each requested port before giving up.
+/// Number of port numbers that `heliograph dev` tries for each free port that it needs, before it
+/// reports an error.
 const ATTEMPTS_PER_PORT: usize = 200;
-/// Size of the block of ports that a process tries first. The block depends on the process id, so
-/// clusters that start at the same time rarely pick the same port.
+/// Size of the range of ports in which `heliograph dev` first looks for free ports. The start of
+/// the range depends on the process id, so clusters that start at the same time rarely pick the
+/// same port.
 const PORTS_PER_BLOCK: u16 = 48;
 
 /// An error for a port that another process is using.
@@ -26,9 +28,9 @@ pub(super) enum PortInUseError {
     Http {
         /// The node id.
         node: u16,
-        /// The address that could not be bound.
+        /// The admin API address that the node could not bind.
         address: SocketAddr,
-        /// The error returned by `bind`.
+        /// The I/O error from trying to bind the node's HTTP port.
         source: io::Error,
     },
     /// A node's admin port is in use.
@@ -39,7 +41,7 @@ pub(super) enum PortInUseError {
         node: u16,
         /// The address that could not be bound.
         address: SocketAddr,
-        /// The error returned by `bind`.
+        /// The I/O error from trying to bind the node's admin port.
         source: io::Error,
     },
     /// A node's peer port is in use.
@@ -48,14 +50,15 @@ pub(super) enum PortInUseError {
     Peer {
         /// The node id.
         node: u16,
-        /// The address that could not be bound.
+        /// The address for connections between nodes that could not be bound.
         address: SocketAddr,
         /// The error returned by `bind`.
         source: io::Error,
     },
 }
 
-/// Returns an error if the HTTP, peer or admin port of `node` is in use.
+/// Returns an error if another process is using one of the ports that `node` needs for clients, for
+/// other nodes or for the admin API.
 pub(super) fn ensure_free(
     node: u16,
     http: SocketAddr,

@@ -1,4 +1,4 @@
-//! Polls a node's `/readyz` endpoint until the node is ready.
+//! Waits until a node of `heliograph dev` is ready, by polling its `/readyz` HTTP endpoint.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -12,20 +12,20 @@ use tokio::{net::TcpStream, time::Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for one readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time to wait for the cluster to generate its Mosaic server key. Leader elections are
-/// slow on a busy machine.
+/// Maximum time to wait for a new cluster to generate the key of its Mosaic server. The time is
+/// long because Raft leader elections are slow on a busy machine.
 const MOSAIC_KEY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
-/// The result of the latest readiness probe.
+/// The result of the latest request to a node's `/readyz` endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// The node is ready.
+    /// The node reported that it is ready to serve requests.
     Ready,
-    /// The node is not ready, for the given reason.
+    /// The node reported that it cannot serve requests yet. The string gives the reason.
     NotReady(String),
-    /// The node did not respond.
+    /// The node did not respond to the readiness probe.
     Unreachable,
 }
 
@@ -45,7 +45,8 @@ pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> 
     last
 }
 
-/// Sends one readiness probe. Returns `None` if the request fails.
+/// Sends one request to the `/readyz` endpoint of the node at `address`. Returns `None` if the
+/// request fails.
 async fn probe(address: SocketAddr) -> Option<Readiness> {
     let (status, body) = http_get(address, "/readyz").await?;
     Some(match status {

@@ -1,5 +1,5 @@
-//! Starts, monitors and stops the nodes of a local cluster. SIGUSR1 restarts the nodes that have
-//! exited.
+//! Starts, monitors and stops the node processes of `heliograph dev`. On SIGUSR1, restarts the
+//! nodes that have exited.
 
 use std::{
     collections::BTreeMap,
@@ -41,35 +41,39 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum SupervisorError {
-    /// A node exited before the cluster was ready.
+    /// A node process exited while `heliograph dev` was still waiting for the cluster to become
+    /// ready.
     #[error("node {node} exited ({exit_status}) before the cluster was ready; see {log}")]
     ExitedEarly {
         /// The node id.
         node: u16,
-        /// The exit status of the process.
+        /// The exit status of the node process that exited during startup.
         exit_status: String,
         /// The path of the node's log file.
         log: PathBuf,
     },
-    /// A node did not become ready in time.
+    /// A node of the local cluster did not become ready before the startup timeout.
     #[error("node {node} was not ready after {} seconds: {reason}; see {log}", READY_TIMEOUT.as_secs())]
     NotReady {
         /// The node id.
         node: u16,
-        /// The reason from the last readiness probe.
+        /// The reason why the node is not ready, according to the last request to its `/readyz`
+        /// endpoint.
         reason: String,
         /// The path of the node's log file.
         log: PathBuf,
     },
-    /// All nodes have exited.
+    /// All node processes of the local cluster have exited.
     #[error("all nodes have exited; run `heliograph dev` with the same --data-dir to restart them")]
     AllNodesExited,
-    /// A second signal arrived during shutdown.
+    /// `heliograph dev` received a second signal while it was stopping the nodes, so it killed
+    /// them.
     #[error("interrupted: the nodes were killed")]
     Interrupted,
 }
 
-/// The contents of `cluster.json`.
+/// The contents of `cluster.json`, the file that describes the running `heliograph dev` cluster to
+/// other commands.
 #[derive(Serialize)]
 struct ManifestFile {
     format: u32,
@@ -99,7 +103,7 @@ struct Supervisor<'a> {
     pids: BTreeMap<u16, u32>,
     processes: JoinSet<NodeExit>,
     desired_state: watch::Sender<DesiredState>,
-    /// The public key of the Mosaic server.
+    /// The public key with which the local cluster's Mosaic server authenticates to clients.
     mosaic_key: Option<String>,
     /// The SIGUSR1 stream. The signal restarts the nodes that have exited.
     restart_signal: Signal,
@@ -222,7 +226,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Stops the running nodes cleanly. Kills them after `STOP_TIMEOUT` or on a second signal.
+    /// Shuts down the running nodes gracefully. Kills them if `STOP_TIMEOUT` passes first, or if
+    /// the user sends another signal.
     async fn stop(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
         if self.processes.is_empty() {
             return Ok(());

@@ -18,23 +18,25 @@ pub(crate) struct DevicesArgs {
 /// The subcommands of `devices`.
 #[derive(Debug, Subcommand)]
 pub(super) enum DevicesCommand {
-    /// Create an invitation URL, for clusters where `client.registration` is "invite"
+    /// Create a URL with which new devices can register, for clusters where `client.registration`
+    /// is "invite"
     Invite(InviteArgs),
-    /// List invitations
+    /// List the invitations with which devices can register
     Invitations(ListArgs),
     /// Revoke an invitation, without affecting devices that already used it
     RevokeInvitation(RevokeInvitationArgs),
-    /// Approve a request to take over a device id with a new key
+    /// Approve a request to transfer an existing device id to a device with a new key
     ApproveTakeover(ApproveTakeoverArgs),
     /// List pending requests to take over a device id
     Takeovers(ListArgs),
     /// List registered devices
     List(DeviceListArgs),
-    /// Show a device's status, usage and quotas
+    /// Show a device's status, the storage that it uses, and its quotas
     Show(DeviceArgs),
     /// Override the default quotas for a device
     Quota(QuotaArgs),
-    /// Ban a device: revoke its API keys, drop its undelivered messages and block registration
+    /// Ban a device: revoke its API keys, delete the undelivered messages that it sent, and prevent
+    /// it from registering again
     Ban(DeviceArgs),
     /// Allow a banned device to register again
     Unban(DeviceArgs),
@@ -57,7 +59,7 @@ pub(super) struct ImportArgs {
 /// Arguments of `devices list`.
 #[derive(Debug, Args)]
 pub(super) struct DeviceListArgs {
-    /// Show device ids in addition to pseudonyms
+    /// Show the real device ids; by default, devices are listed only by pseudonym
     #[arg(long)]
     pub(super) show_ids: bool,
     /// Options for connecting to the admin API.
@@ -65,7 +67,7 @@ pub(super) struct DeviceListArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of the commands that act on one device.
+/// Arguments of the `heliograph devices` subcommands that act on one device.
 #[derive(Debug, Args)]
 pub(super) struct DeviceArgs {
     /// Id of the device
@@ -102,7 +104,8 @@ pub(super) struct QuotaArgs {
     /// Maximum total size of this device's mailbox, such as 64MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) mailbox_size: Option<QuotaValue<u64>>,
-    /// Maximum bytes per second, per node and direction, such as 64KiB, or `none` for no limit
+    /// Maximum bytes per second for this device, such as 64KiB, or `none` for no limit; applies
+    /// separately to each node and to sending and receiving
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) rate: Option<QuotaValue<u64>>,
     /// Reset all of this device's quotas to the defaults
@@ -153,7 +156,8 @@ fn parse_size_or_none(text: &str) -> Result<QuotaValue<u64>, String> {
 }
 
 impl QuotaArgs {
-    /// Applies the command-line overrides to the device's current `quota`, and returns the result.
+    /// Returns a copy of the device's current `quota`, with the values from the command line
+    /// applied to it.
     pub(super) fn apply(&self, quota: Quota) -> Quota {
         fn pick<T>(requested: Option<QuotaValue<T>>, current: Option<T>) -> Option<T> {
             requested.map_or(current, |QuotaValue(value)| value)
@@ -176,10 +180,10 @@ pub(super) struct InviteArgs {
     /// Number of devices that can register with the invitation
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) devices: u32,
-    /// Time until the invitation expires, such as 12h or 30days
+    /// Time for which devices can register with the invitation, such as 12h or 30days
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = humantime::parse_duration)]
     pub(super) ttl: Duration,
-    /// Note to store with the invitation, such as the recipient's name
+    /// Note to store with the invitation, such as the name of the invited person
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub(super) note: String,
     /// Options for connecting to the admin API.
@@ -212,7 +216,7 @@ pub(super) struct ApproveTakeoverArgs {
     /// Takeover code shown on the new device, such as 1234-5678
     #[arg(value_name = "CODE")]
     pub(super) code: String,
-    /// Device id to transfer; the current owner loses access
+    /// Device id to transfer to the new device; the device that has this id now loses access
     #[arg(long, value_name = "ID")]
     pub(super) device: String,
     /// Options for connecting to the admin API.

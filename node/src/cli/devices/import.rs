@@ -20,20 +20,21 @@ use crate::{
 /// under the admin API's 16 KiB limit.
 const MAX_BATCH_DEVICES: usize = 200;
 const MAX_BATCH_BYTES: usize = 8 * 1024;
-/// Estimated bytes of JSON syntax and escapes that each entry adds to a request.
+/// The estimated number of bytes that JSON syntax and escaping add for each device in an import
+/// request.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// An error that makes the import exit with a failure status.
+/// An error that makes `heliograph devices import` exit with a failure status.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum ImportError {
-    /// Some devices were not imported, and the field holds their number. The reason for each device
-    /// has already been printed.
+    /// The given number of devices could not be imported. The reason for each device has already
+    /// been printed.
     #[error("rejected {0} of the devices: see the lines above")]
     Rejected(usize),
 }
 
-/// One device parsed from the import file.
+/// The id and public key of one device, parsed from the file given to `devices import`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ImportEntry {
     line: u64,
@@ -56,8 +57,8 @@ impl RejectedLine {
     }
 }
 
-/// Runs `heliograph devices import`. The command is safe to repeat, because existing devices are
-/// left unchanged.
+/// Runs `heliograph devices import`. The command is safe to repeat, because it does not change
+/// devices that are already registered.
 pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
     let text = fs::read_to_string(&args.file)
         .with_context(|| format!("cannot read {}", args.file.display()))
@@ -108,7 +109,7 @@ fn print_report(output: OutputFormat, (imported, existing): (u64, u64), rejected
     outln!("{imported} imported, {existing} already present, {} rejected", rejected.len());
 }
 
-/// Splits the devices into batches that each fit in one request.
+/// Splits the devices to import into batches that each fit in one admin API request.
 fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
     let (mut batches, mut rest) = (Vec::new(), devices);
     while !rest.is_empty() {
@@ -117,8 +118,8 @@ fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
             bytes += entry.device.len() + entry.public_key.len() + ENTRY_OVERHEAD_BYTES;
             bytes <= MAX_BATCH_BYTES
         });
-        // Every batch has at least one device. A device whose entry exceeds the batch size is sent
-        // alone, and the server rejects it.
+        // Put at least one device in every batch. If the data of a single device exceeds the size
+        // limit of a batch, that device is sent alone, and the server rejects it.
         let (batch, tail) = rest.split_at(fits.count().max(1));
         batches.push(batch);
         rest = tail;
@@ -126,7 +127,8 @@ fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
     batches
 }
 
-/// Parses CSV or JSON Lines, and returns the devices and the invalid lines.
+/// Parses a file of devices to import, in CSV or JSON Lines format. Returns the valid devices and
+/// the invalid lines.
 fn parse(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
     // Spreadsheet exports often start with a byte order mark.
     let text = text.trim_start_matches('\u{feff}');

@@ -211,8 +211,8 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    // Fetch the device's current quota and apply the command-line changes to it. The fetch fails if
-    // the device does not exist.
+    // Fetch the device's current quotas, and change only those that the command line sets. This
+    // request fails if the device does not exist.
     let quota = args.apply(client.device(&args.device).await?.quota);
     client.set_quota(&args.device, quota).await?;
     if args.admin.output == OutputFormat::Json {
@@ -276,7 +276,7 @@ fn format_age(device: &AdminDeviceInfo) -> String {
     format_duration(clock::since_epoch().as_secs().saturating_sub(device.registered))
 }
 
-/// Formats a number of items and their total size.
+/// Formats a number of messages or files, followed by their total size in parentheses.
 fn format_count_and_size(count: u64, bytes: u64) -> String {
     match count {
         0 => "–".to_owned(),

@@ -25,7 +25,7 @@ use crate::{
 /// Arguments of `doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Configuration file of the node to check
+    /// Configuration file of the node that `doctor` should check
     #[arg(long, value_name = "FILE", default_value = "/etc/heliograph/heliograph.toml")]
     config: PathBuf,
     /// Output format
@@ -38,14 +38,15 @@ pub(crate) struct DoctorArgs {
 #[serde(rename_all = "lowercase")]
 enum Severity {
     Ok,
-    /// The node can run, but with reduced performance or only for a limited time.
+    /// `doctor` found a problem with which the node can still run, but more slowly or only for a
+    /// limited time.
     Warning,
-    /// The node cannot start or cannot serve requests.
+    /// `doctor` found a problem that prevents the node from starting or from serving requests.
     #[serde(rename = "wrong")]
     Error,
 }
 
-/// The result of one check, with advice if the check found a problem.
+/// The result of one check by `heliograph doctor`, with advice if the check found a problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
     #[serde(rename = "what")]
@@ -81,7 +82,7 @@ impl Finding {
     }
 }
 
-/// The error returned when at least one check has failed.
+/// The error that `heliograph doctor` returns when at least one of its checks has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("some checks failed: fix the errors above before running the node")]
 struct ChecksFailed;
@@ -153,8 +154,9 @@ fn check_config(path: &std::path::Path, config: &Config) -> Finding {
     }
 }
 
-/// Checks whether the configuration differs from the values that the cluster actually uses. The
-/// node saves those values in its data directory while it runs.
+/// Checks whether the node's configuration file differs from the settings that the cluster actually
+/// uses. A running node saves the cluster's settings in its data directory, and this check reads
+/// them there.
 fn check_drift(config: &Config) -> Vec<Finding> {
     const CHECK: &str = "drift";
     // Skip the check if the node has not saved the cluster's values yet, which means that it has

@@ -23,7 +23,7 @@ use crate::{
 
 /// Timeout for opening a TCP connection to this node or a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The name of the check that probes a peer.
+/// The name under which `doctor` reports whether another node is reachable.
 const PEER_CHECK: &str = "peer";
 /// The name under which `doctor` reports that at least half of the cluster's nodes are unreachable.
 pub(super) const QUORUM_CHECK: &str = "quorum";
@@ -120,8 +120,9 @@ fn check_port_free(key: &str, address: SocketAddr) -> Finding {
     }
 }
 
-/// Checks that a peer is reachable over both QUIC and TCP. QUIC carries all traffic. Nodes keep an
-/// idle TCP connection only to detect a crash quickly.
+/// Checks that another node is reachable over both QUIC and TCP. Nodes send all their data over
+/// QUIC. They also keep an idle TCP connection open, only to detect quickly when the other node
+/// crashes.
 async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: &str) -> Finding {
     let addresses = match tokio::net::lookup_host(name).await {
         Ok(addresses) => addresses,

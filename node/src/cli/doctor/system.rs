@@ -16,13 +16,14 @@ use crate::{config::Config, serve};
 
 /// Number of fsync calls to time. Fsync latency matters because every message waits for one.
 const FSYNC_SAMPLES: usize = 20;
-/// Fsync latency above which users notice the delay.
+/// The fsync latency above which `doctor` warns about a slow disk, because users would notice the
+/// delay.
 const MAX_FSYNC_LATENCY: Duration = Duration::from_millis(20);
 /// Minimum UDP buffer size. A node requests 4 MiB, and drops bursts of peer traffic with less than
 /// half of that.
 const MIN_UDP_BUFFER_BYTES: u64 = 2 << 20;
-/// Multiple of the minimum free disk space below which to warn. The margin gives the operator time
-/// to react.
+/// `doctor` warns if the free disk space is less than the configured minimum multiplied by this
+/// factor. The early warning gives the operator time to react.
 const FREE_SPACE_WARNING_FACTOR: u64 = 3;
 
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {

@@ -22,22 +22,25 @@ pub(crate) struct InitTlsArgs {
     /// Human-readable cluster name to include in the certificates
     #[arg(long, value_name = "NAME", default_value = "heliograph", requires = "node")]
     pub(crate) cluster_name: String,
-    /// Id and host names of an initial member; peers connect to the first host (repeatable)
+    /// Id and host names of a node in the new cluster; other nodes connect to the first host name.
+    /// Repeat the flag for each node
     #[arg(long, value_name = "ID=HOST[,HOST…]")]
     pub(crate) node: Vec<NodeSpec>,
-    /// Id and host names of an additional node, to be signed by the existing CAs in DIR
+    /// Id and host names of a node to add to an existing cluster; the CAs in DIR sign its
+    /// certificates
     #[arg(long, value_name = "ID=HOST[,HOST…]", conflicts_with = "node")]
     pub(crate) add_node: Vec<NodeSpec>,
     /// Renew the certificates of all nodes in DIR, keeping their host names
     #[arg(long)]
     pub(crate) renew: bool,
-    /// Start a CA rotation: create new CAs and keep trusting the old ones
+    /// Start replacing the certificate authorities (CAs): create new CAs, and keep trusting the old
+    /// CAs
     #[arg(long)]
     pub(crate) rotate_ca: bool,
-    /// Finish a CA rotation: stop trusting the old CAs
+    /// Finish replacing the certificate authorities (CAs): stop trusting the old CAs
     #[arg(long)]
     pub(crate) retire_old_ca: bool,
-    /// Validity of the peer and HTTPS certificates, in days
+    /// Number of days for which the nodes' certificates are valid
     #[arg(
         long,
         default_value_t = LEAF_VALIDITY_DAYS,

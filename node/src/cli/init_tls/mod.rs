@@ -40,14 +40,14 @@ pub(crate) const CLUSTER_CA: &str = "cluster-ca";
 /// present to clients.
 pub(crate) const CLIENT_CA: &str = "client-ca";
 
-/// Time before expiry, in seconds, at which `renew_if_due` renews the certificates.
+/// `renew_if_due` renews the node certificates when they expire in less than this many seconds.
 const RENEWAL_WINDOW_SECS: u64 = certificate::EXPIRY_WARNING_DAYS * clock::SECS_PER_DAY;
 
 /// An error in generating or renewing certificates.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum InitTlsError {
-    /// An output file already exists.
+    /// A file that `init-tls` would create already exists.
     #[error(
         "{0} already exists and may be in use, so it was not overwritten. Choose another --dir, \
          or add a node with --add-node"
@@ -56,12 +56,12 @@ pub(crate) enum InitTlsError {
     /// The same node id was given twice.
     #[error("node {0} is specified twice")]
     DuplicateNode(u16),
-    /// A file cannot be read or written.
+    /// `init-tls` cannot read or write a file.
     #[error("cannot access {path}")]
     Io {
-        /// The path of the file.
+        /// The path of the file that `init-tls` could not read or write.
         path: PathBuf,
-        /// The underlying I/O error.
+        /// The I/O error that occurred while `init-tls` accessed the file.
         source: io::Error,
     },
     /// The contents of `cluster.toml` are invalid.
@@ -69,13 +69,13 @@ pub(crate) enum InitTlsError {
     InvalidClusterFile {
         /// The path of `cluster.toml`.
         path: PathBuf,
-        /// The parse error.
+        /// The error from parsing `cluster.toml`.
         source: ClusterFileError,
     },
     /// Generating a certificate failed.
     #[error("cannot generate a certificate")]
     GenerateCertificate(#[from] rcgen::Error),
-    /// An existing certificate cannot be parsed.
+    /// A certificate that already exists in the directory given to `init-tls` cannot be parsed.
     #[error("cannot parse a certificate")]
     ParseCertificate(#[from] ParseCertificateError),
 }
@@ -150,7 +150,8 @@ pub(crate) fn create(
     create_file(&dir.join(CLUSTER_FILE), cluster_toml.as_bytes(), FileMode::Public)
 }
 
-/// Writes a configuration for each of `nodes`, whose certificates are in `dir`.
+/// Writes a `node-ID.toml` configuration file to `dir` for each of `nodes`. The nodes' certificates
+/// are in the same directory.
 fn write_node_configs(dir: &Path, nodes: &[NodeSpec]) -> Result<(), InitTlsError> {
     let (cluster, has_admin_token) = (read_cluster_file(dir)?, dir.join(ADMIN_TOKEN_FILE).exists());
     for NodeSpec { id, .. } in nodes {
@@ -171,7 +172,8 @@ pub(crate) fn add_nodes(
     sign_with_existing_cas(dir, nodes, validity, write_pair)
 }
 
-/// Issues certificates for `nodes` with the CAs in `dir`, and stores each one by calling `write`.
+/// Issues certificates for `nodes`, signed by the CAs in `dir`. Calls `write` to save each
+/// certificate with its private key.
 pub(crate) fn sign_with_existing_cas(
     dir: &Path,
     nodes: &[NodeSpec],

@@ -19,7 +19,8 @@ use crate::{
     },
 };
 
-/// Renews the certificates of every node in `dir`, keeping their host names. Returns the node ids.
+/// Renews the certificates of every node that has a certificate in `dir`. The host names stay the
+/// same. Returns the ids of those nodes.
 pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsError> {
     let ids = list_node_ids(dir)?;
     let spec = |id: &u16| {
@@ -40,7 +41,8 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
     let cluster_name = hex::encode(read_cluster_file(dir)?.cluster_id);
     for (file, kind) in [(CLUSTER_CA, "cluster"), (CLIENT_CA, "client")] {
         let current = read_file(&dir.join(format!("{file}.crt")))?;
-        // Give each CA a unique name, because some clients select a CA by name alone.
+        // Include the current time in the new CA's name, so that the name differs from the old
+        // CA's. Some TLS clients select a CA by its name alone.
         let name = format!("{} {kind} CA {}", &cluster_name[..8], now.as_secs());
         let (_, new_ca) = CertificateAuthority::create(&name, now)?;
         let certificate = format!("{}{current}", new_ca.certificate);
@@ -49,7 +51,8 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
     Ok(())
 }
 
-/// Removes all but the newest CA from each CA certificate file.
+/// Finishes replacing the CAs: removes the old CAs from each CA certificate file, and keeps only
+/// the newest CA.
 pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
     for file in [CLUSTER_CA, CLIENT_CA] {
         let path = dir.join(format!("{file}.crt"));

@@ -46,7 +46,8 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A clock for certificate verification that is the given number of days ahead.
+/// A test clock that is the given number of days ahead of the real time. Tests use it to check
+/// whether certificates are still valid in the future.
 #[derive(Debug)]
 struct FutureClock(u64);
 

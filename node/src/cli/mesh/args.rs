@@ -7,7 +7,7 @@ use crate::cli::cluster::AdminArgs;
 /// Arguments of `mesh`.
 #[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
-    /// The subcommand to run.
+    /// The subcommand of `heliograph mesh` to run.
     #[command(subcommand)]
     pub(super) command: MeshCommand,
 }
@@ -18,11 +18,12 @@ pub(super) enum MeshCommand {
     /// Manage the gateway radios that connect a mesh to the cluster
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Grant a plan to a web user, or extend their current plan
+    /// Give a Meshtastic web user a subscription plan, or extend the user's current plan
     Grant(GrantArgs),
-    /// Refund messages to a web user's allowance for this month
+    /// Add messages back to the number that a Meshtastic web user may send this month
     Refund(RefundArgs),
-    /// Show the delivery status of a web user's message, without its content
+    /// Show the delivery status of a message between a web user and a Meshtastic radio, without its
+    /// content
     Message(MessageArgs),
     /// List orders for subscription plans whose payment is incomplete or too high
     Orders(ListArgs),
@@ -36,7 +37,7 @@ pub(super) struct RefundArgs {
     /// Account id from the user's account page, or the `sub` claim from an external token issuer
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
-    /// Number of messages to refund
+    /// Number of messages to add back to the user's monthly quota
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) messages: u32,
     /// Options for connecting to the admin API.
@@ -50,7 +51,7 @@ pub(super) struct MessageArgs {
     /// Account id from the user's account page, or the `sub` claim from an external token issuer
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
-    /// Message id, as shown in the web app
+    /// Id of the Meshtastic message, as shown in the web app
     #[arg(value_name = "MESSAGE")]
     pub(super) message: String,
     /// Options for connecting to the admin API.
@@ -67,7 +68,7 @@ pub(super) struct GrantArgs {
     /// Name of a plan in `mesh.plans`
     #[arg(long, value_name = "NAME")]
     pub(super) plan: String,
-    /// Duration of the plan, in months of 30 days
+    /// Number of months for which the user gets the subscription plan; a month is 30 days
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) months: u32,
     /// Options for connecting to the admin API.
@@ -78,19 +79,20 @@ pub(super) struct GrantArgs {
 /// The subcommands of `mesh gateway`.
 #[derive(Debug, Subcommand)]
 pub(super) enum GatewayCommand {
-    /// Authorize a radio as a gateway, and print the settings to enter on it
+    /// Allow a Meshtastic radio to connect its mesh to the cluster, and print the settings to enter
+    /// on the radio
     Add(GatewayArgs),
-    /// List the gateways that have connected
+    /// List the gateway radios that have connected to the cluster
     List(ListArgs),
     /// Stop transmitting through a gateway, while still receiving from it
     Pause(GatewayArgs),
-    /// Resume transmitting through a paused gateway
+    /// Resume sending messages through a gateway radio that was paused
     Resume(GatewayArgs),
-    /// Remove a gateway and revoke its password
+    /// Remove a gateway radio from the cluster, and revoke its MQTT password
     Remove(GatewayArgs),
 }
 
-/// Arguments of the commands that act on one gateway.
+/// Arguments of the `mesh gateway` subcommands that act on one Meshtastic gateway radio.
 #[derive(Debug, Args)]
 pub(super) struct GatewayArgs {
     /// Meshtastic node id of the gateway, quoted for the shell, such as '!a1b2c3d4'

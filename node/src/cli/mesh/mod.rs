@@ -20,7 +20,8 @@ use crate::{
     exit::ExitError,
 };
 
-/// The placeholder printed when the node has no public host name configured.
+/// The text that is printed instead of the MQTT host in a gateway radio's settings, if the node has
+/// no public host name configured.
 const PLACEHOLDER_HOST: &str = "ADDRESS-OF-A-NODE";
 
 /// Runs `heliograph mesh`.

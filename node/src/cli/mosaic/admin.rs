@@ -14,7 +14,8 @@ use crate::{
     exit::ExitError,
 };
 
-/// Prints the hidden users, records and blobs.
+/// Prints the Mosaic users, records and uploaded files (blobs) that an operator has hidden from
+/// clients.
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
     if admin.output == OutputFormat::Json {
@@ -36,7 +37,7 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Prints the records that await moderation.
+/// Prints the Mosaic records that are waiting for a moderator's approval.
 pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
     let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
     if admin.output == OutputFormat::Json {
@@ -101,7 +102,8 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
     Ok(())
 }
 
-/// Adds, removes or lists the users of this Mosaic server.
+/// Runs `heliograph mosaic user`, which adds, removes or lists the users whose records the Mosaic
+/// server accepts.
 pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitError> {
     match command {
         UserCommand::Add { ttl, key, admin } => {

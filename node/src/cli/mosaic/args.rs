@@ -22,7 +22,7 @@ pub(crate) struct MosaicArgs {
 /// The subcommands of `mosaic`.
 #[derive(Debug, Subcommand)]
 pub(super) enum MosaicCommand {
-    /// Print your public key
+    /// Print the public key that identifies you as a Mosaic user
     Key {
         /// File that holds your secret key, created if it does not exist
         #[arg(long, value_name = "FILE")]
@@ -39,14 +39,14 @@ pub(super) enum MosaicCommand {
         /// Public key of a user to notify about the post; repeat the flag to notify several users
         #[arg(long, value_name = "KEY")]
         notify: Vec<PublicKey>,
-        /// Id of the record to reply to (moref0…), whose author is notified
+        /// Id of the Mosaic record to reply to (moref0…); the author of that record is notified
         #[arg(long, value_name = "ID")]
         reply_to: Option<Reference>,
-        /// Text to publish
+        /// Text of the Mosaic post
         #[arg(value_name = "TEXT")]
         text: String,
     },
-    /// Print records by author, newest first, or by id
+    /// Print the records of the given authors, newest first, or the records with the given ids
     Read {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
@@ -54,11 +54,12 @@ pub(super) enum MosaicCommand {
         /// Maximum number of records to print
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: u16,
-        /// Public keys of users (mopub0…) or record ids (moref0…)
+        /// Public keys of the users whose records to print (mopub0…), or ids of the records to
+        /// print (moref0…)
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
     },
-    /// Print users' new records as they are published, until Ctrl-C
+    /// Keep printing the new records that the given users publish, until Ctrl-C
     Follow {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
@@ -67,15 +68,17 @@ pub(super) enum MosaicCommand {
         #[arg(value_name = "KEY", required = true)]
         users: Vec<PublicKey>,
     },
-    /// Look up a user's servers or a server's URLs, or announce this server as yours
+    /// Look up which servers a user uses or which URLs a server has, or announce that you use this
+    /// server
     Bootstrap {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// File that holds your secret key; announces this server first in your server list
+        /// File that holds your secret key; if set, the command publishes the list of servers that
+        /// you use, with this server first
         #[arg(long, value_name = "FILE", conflicts_with = "key")]
         key_file: Option<PathBuf>,
-        /// Comma-separated roles to announce for the server: outbox, inbox, encryption
+        /// Comma-separated Mosaic roles in which you use this server: outbox, inbox, encryption
         #[arg(
             long,
             value_name = "ROLE",
@@ -83,7 +86,8 @@ pub(super) enum MosaicCommand {
             default_value = "outbox,inbox,encryption"
         )]
         roles: Vec<ServerRole>,
-        /// Public key of the user or server to look up (mopub0…)
+        /// Public key (mopub0…) of the user whose servers to look up, or of the server whose URLs
+        /// to look up
         #[arg(value_name = "KEY", required_unless_present = "key_file")]
         key: Option<PublicKey>,
     },
@@ -95,13 +99,14 @@ pub(super) enum MosaicCommand {
         /// File that holds your secret key
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
-        /// Remove everything that you published with a timestamp up to now
+        /// Remove all of your records and blobs, except those with a timestamp in the future
         #[arg(long, conflicts_with_all = ["records", "blobs"])]
         all: bool,
-        /// Hash of a blob that you uploaded, as 64 hexadecimal digits (repeatable)
+        /// Hash of an uploaded file (blob) to remove, as 64 hexadecimal digits; repeat the flag for
+        /// several files
         #[arg(long = "blob", value_name = "HASH", value_parser = parse_blob_hash)]
         blobs: Vec<Reference>,
-        /// Ids or addresses of up to 100 records (moref0…)
+        /// Ids or addresses (moref0…) of up to 100 Mosaic records to remove
         #[arg(value_name = "ID", required_unless_present_any = ["all", "blobs"])]
         records: Vec<Reference>,
     },
@@ -110,19 +115,21 @@ pub(super) enum MosaicCommand {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// JSON Lines file with one record per line
+        /// File to import, with one Mosaic record per line in JSON format
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Manage the server's users, for clusters where `mosaic.users` is "allowlist"
+    /// Manage the users whose records the Mosaic server accepts, for clusters where `mosaic.users`
+    /// is "allowlist"
     #[command(subcommand)]
     User(UserCommand),
-    /// Hide a user's records, a single record or a blob from all readers
+    /// Hide Mosaic data from all readers: all records of a user, one record, or one uploaded file
+    /// (blob)
     Hide {
-        /// Reason to show in the list of hidden items
+        /// Reason for hiding the data, which `mosaic hidden` shows
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Permanently delete the records or the blob, in addition to hiding them
+        /// Permanently delete the hidden Mosaic data instead of only hiding it
         #[arg(long)]
         remove: bool,
         /// Public key of a user (mopub0…), record id (moref0…) or blob hash
@@ -132,7 +139,8 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Unhide a user, record or blob; deleted data is not restored
+    /// Make a hidden user, record or uploaded file (blob) visible again; data that was deleted is
+    /// not restored
     Unhide {
         /// Public key of a user (mopub0…), record id (moref0…) or blob hash
         #[arg(value_name = "KEY")]
@@ -141,21 +149,23 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List hidden users, records and blobs, with the time and reason
+    /// List the users, records and uploaded files (blobs) that were hidden, and when and why each
+    /// was hidden
     Hidden {
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List replies that await moderation, for clusters where `mosaic.inbox` is "moderated"
+    /// List the Mosaic replies that wait for a moderator's approval, for clusters where
+    /// `mosaic.inbox` is "moderated"
     Pending {
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Approve replies that await moderation, making them public
+    /// Approve Mosaic replies that wait for a moderator, so that they become public
     Approve {
-        /// Record ids (moref0…)
+        /// Ids of the replies to approve (moref0…)
         #[arg(value_name = "ID", required = true)]
         records: Vec<Reference>,
         /// Options for connecting to the admin API.
@@ -165,26 +175,27 @@ pub(super) enum MosaicCommand {
     /// Decline replies that await moderation; a declined reply is not made public, but the users
     /// that it notifies can still read it
     Decline {
-        /// Record ids (moref0…)
+        /// Ids of the replies to decline (moref0…)
         #[arg(value_name = "ID", required = true)]
         records: Vec<Reference>,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Show how much data is stored for each public key and kind of record or blob, largest first
+    /// Show how much Mosaic data the server stores for each user and type of data, largest amount
+    /// first
     Usage {
         /// Filters that select the records and blobs to list.
         #[command(flatten)]
         selector: SelectorArgs,
-        /// Maximum number of rows to print; 0 prints all
+        /// Maximum number of rows to print in the storage report; 0 prints all rows
         #[arg(long, value_name = "N", default_value_t = 20)]
         top: usize,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Permanently remove stored records and blobs by key, kind and age
+    /// Permanently remove the stored Mosaic data that matches filters for author, type and age
     #[command(
         group = ArgGroup::new("selection").args(["key", "kind", "older_than"]).required(true).multiple(true),
         after_help = "Key schedules (records that authorize a user's subkeys) are removed only with \
@@ -192,17 +203,17 @@ pub(super) enum MosaicCommand {
              only if --key names that user."
     )]
     Prune {
-        /// The data to remove.
+        /// The filters that select which Mosaic data to remove.
         #[command(flatten)]
         selector: SelectorArgs,
-        /// Print what would be removed, and remove nothing
+        /// Only print which Mosaic data would be removed, without removing it
         #[arg(long)]
         dry_run: bool,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Print the moderation log, newest entry first
+    /// Print the log of actions that moderators took on Mosaic content, newest first
     Log {
         /// Options for connecting to the admin API.
         #[command(flatten)]
@@ -210,17 +221,19 @@ pub(super) enum MosaicCommand {
     },
 }
 
-/// Command-line filters for stored Mosaic records and blobs. A record or blob is selected only if
-/// it matches every filter that is given.
+/// Command-line filters for stored Mosaic records and uploaded files (blobs). Data is selected only
+/// if it matches every filter that is given.
 #[derive(Debug, Args)]
 pub(super) struct SelectorArgs {
-    /// Author or uploader (mopub0…), or "anonymous" for blobs uploaded without a key
+    /// Select the data that the user with this public key (mopub0…) wrote or uploaded; use
+    /// "anonymous" for files uploaded without a key
     #[arg(long, value_name = "KEY")]
     pub(super) key: Option<String>,
-    /// "blob", "author-only", or a record kind as 16 hexadecimal digits
+    /// Select one type of data: "blob" (uploaded files), "author-only" (records that only their
+    /// author may read), or a record kind as 16 hexadecimal digits
     #[arg(long, value_name = "KIND")]
     pub(super) kind: Option<String>,
-    /// Minimum time since the server received the data, such as 30d
+    /// Select only the data that the server received at least this long ago, such as 30d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) older_than: Option<Duration>,
 }
@@ -228,19 +241,21 @@ pub(super) struct SelectorArgs {
 /// The subcommands of `mosaic user`.
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
-    /// Add a user, so that the server accepts records from and for them
+    /// Add a Mosaic user, so that the server accepts the records that the user writes and those
+    /// addressed to the user
     Add {
-        /// Time until the user's access expires, such as 30d (default: never)
+        /// Time after which the user loses access to the Mosaic server, such as 30d (default:
+        /// never)
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         ttl: Option<Duration>,
-        /// Public key of the user (mopub0…)
+        /// Public key of the Mosaic user to remove (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Remove a user, keeping their existing records
+    /// Remove a user from the Mosaic server; the user's existing records are kept
     Remove {
         /// Public key of the user (mopub0…)
         #[arg(value_name = "KEY")]
@@ -249,7 +264,7 @@ pub(super) enum UserCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List the added users
+    /// List the users that were added with `mosaic user add`
     List {
         /// Options for connecting to the admin API.
         #[command(flatten)]

@@ -1,7 +1,8 @@
-//! `heliograph mosaic bootstrap`: publishes and looks up server lists and server URLs.
+//! `heliograph mosaic bootstrap`: publishes which Mosaic servers a user uses, and looks up such
+//! lists and the URLs of servers.
 //!
-//! The data is stored in the BitTorrent Mainline DHT, which the Mosaic server accesses on the
-//! client's behalf.
+//! The data is stored in the BitTorrent Mainline DHT (distributed hash table). The Mosaic server
+//! accesses the DHT for the client.
 
 use anyhow::{Context as _, anyhow};
 use heliograph_mosaic_client::MosaicConnection;
@@ -96,7 +97,7 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
     Ok(())
 }
 
-/// Prints one entry of a user's server list, with its roles and URLs.
+/// Prints one of the Mosaic servers that a user uses, with the server's roles and URLs.
 fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
     let (server, roles) = (entry.server.to_string(), &entry.roles);
     match output {
@@ -111,7 +112,8 @@ fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
     }
 }
 
-/// Looks up a server's URLs in the DHT. Returns an empty list if none are published.
+/// Looks up a Mosaic server's URLs in the BitTorrent distributed hash table (DHT). Returns an empty
+/// list if the server has published no URLs.
 async fn lookup_server_urls(
     connection: &MosaicConnection,
     server: PublicKey,

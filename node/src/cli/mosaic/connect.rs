@@ -15,7 +15,7 @@ use crate::{
 
 /// The default port of the Mosaic protocol.
 const DEFAULT_PORT: u16 = 1320;
-/// Timeout for connecting to one server.
+/// Timeout for connecting to one URL of a Mosaic server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tries each server URL in order, and returns the first connection that succeeds.

@@ -38,7 +38,7 @@ use crate::{
 /// The id that this client gives to every Mosaic query. The ids need not differ, because the client
 /// runs only one query at a time.
 const QUERY_ID: [u8; 2] = [1, 0];
-/// Maximum time to wait for the result of a record submission.
+/// Maximum time to wait for the Mosaic server's response after submitting a record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `heliograph mosaic`.
@@ -173,7 +173,8 @@ async fn publish(
     Ok(())
 }
 
-/// Creates an unsigned record with the current time, a random nonce and `key` as its author.
+/// Creates a Mosaic record that is not signed yet. The record has the current time, a random nonce,
+/// and the owner of `key` as its author.
 fn new_draft<'a>(
     key: &SecretKey,
     kind: Kind,
@@ -285,7 +286,8 @@ async fn follow(server: &ServerArgs, users: &[PublicKey]) -> Result<(), ExitErro
     )
 }
 
-/// Connects to the server, authenticating with `--as-key-file` if it is set.
+/// Connects to the Mosaic server. If `--as-key-file` is set, authenticates with the key in that
+/// file.
 async fn connect_for_reading(server: &ServerArgs) -> Result<MosaicConnection, ExitError> {
     let key = server.as_key_file.as_deref().map(load_secret_key).transpose()?;
     connect(server, key.as_ref()).await
@@ -311,8 +313,8 @@ async fn print_records(
             .or_exit(ExitReason::Remote)?
         {
             MosaicMessage::Record(_, bytes) => {
-                // Verify each record, so that the server cannot forge records or send unrequested
-                // ones.
+                // Verify each record's signature, and check that the query asked for the record.
+                // Otherwise the server could forge records or send unrelated records.
                 let record = Record::verify(bytes).ok().filter(|record| is_requested(record));
                 outln!(
                     "{}",

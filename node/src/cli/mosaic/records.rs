@@ -24,18 +24,19 @@ use crate::{
 
 /// Maximum time to wait for the server to remove all of a user's records.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Delay before resubmitting a record that was rate-limited.
+/// Delay before submitting a Mosaic record again after the server's rate limit rejected it.
 const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Removes the given records of the key's owner, or all of the owner's records if the list is
-/// empty.
+/// Asks the Mosaic server to remove the given records, which the owner of `key` published. If
+/// `records` is empty, removes all records of that user.
 pub(super) async fn remove(
     server: &ServerArgs,
     key: &SecretKey,
     records: &[Reference],
 ) -> Result<(), ExitError> {
     let connection = connect(server, Some(key)).await?;
-    // Include the server's key, so that the request cannot be replayed to another server.
+    // Put the server's public key in the signed removal request, so that an attacker cannot replay
+    // the request to another server.
     let mut payload = connection.server_key().0.to_vec();
     payload.extend(records.iter().flat_map(|record| record.0));
     let request = new_draft(key, Kind::WITHDRAWAL, &[], &payload);
@@ -54,7 +55,8 @@ pub(super) async fn remove(
     }
 }
 
-/// A line of `heliograph mosaic read --output json`.
+/// One line of the output of `heliograph mosaic read --output json`, which holds one exported
+/// record.
 #[derive(Deserialize)]
 struct ExportLine {
     record: String,
@@ -124,7 +126,8 @@ fn parse_line(line: &str) -> anyhow::Result<Record> {
     Ok(Record::verify(Bytes::from(bytes))?)
 }
 
-/// Submits a record, and retries after a delay for as long as the server rate-limits it.
+/// Submits a Mosaic record. Each time the server's rate limit rejects the record, waits and submits
+/// it again.
 async fn submit_with_backoff(
     connection: &MosaicConnection,
     record: &Record,

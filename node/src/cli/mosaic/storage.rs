@@ -1,4 +1,5 @@
-//! `heliograph mosaic usage` and `heliograph mosaic prune`.
+//! `heliograph mosaic usage`, which reports how much Mosaic data is stored, and
+//! `heliograph mosaic prune`, which removes such data.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -15,8 +16,8 @@ use crate::{
     exit::ExitError,
 };
 
-/// Maximum number of rows that `prune` prints. They fit on one screen, and the total includes the
-/// omitted rows.
+/// Maximum number of rows in the summary that `mosaic prune` prints, so that it fits on one screen.
+/// The printed total also counts the omitted rows.
 const MAX_PRUNE_ROWS: usize = 20;
 
 /// Prints the storage used by the selected Mosaic data.
@@ -55,7 +56,8 @@ impl From<&SelectorArgs> for MosaicSelector {
     }
 }
 
-/// Fetches all pages, and returns their totals by key and kind, largest first.
+/// Fetches all pages of a Mosaic storage report. Returns the total for each user and type of data,
+/// largest first.
 async fn collect_usage(
     fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, ExitError>,
 ) -> Result<Vec<MosaicUsage>, ExitError> {

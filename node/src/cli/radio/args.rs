@@ -7,14 +7,14 @@ use clap::Args;
 /// Arguments of `radio`.
 #[derive(Debug, Args)]
 pub(crate) struct RadioArgs {
-    /// Name of the radio; each name has its own identity
+    /// Name of the simulated radio; radios with different names get different identities
     #[arg(long, value_name = "NAME", default_value = "Radio")]
     pub(super) name: String,
     /// Number of radios to simulate; the first radio connects to the cluster as a gateway and
     /// forwards messages for the others
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(super) nodes: usize,
-    /// Text to send as an automatic reply to every message
+    /// Text with which the simulated radio automatically replies to every message that it receives
     #[arg(long, value_name = "TEXT")]
     pub(super) auto_reply: Option<String>,
     /// Comma-separated MQTT URLs, tried in order, such as mqtt://127.0.0.1:1883 (default: the nodes

@@ -24,7 +24,8 @@ use crate::{
     signals::Signals,
 };
 
-/// Delay before reconnecting. A real radio waits 30 seconds, which is too slow for interactive use.
+/// Delay before the simulated radio reconnects. A real radio waits 30 seconds, which is too slow
+/// for interactive use.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of typed lines that can wait to be sent.
 const MAX_QUEUED_LINES: usize = 16;
@@ -137,10 +138,12 @@ fn spawn_stdin_reader() -> mpsc::Receiver<String> {
 /// The state of the simulated radio's terminal interface.
 struct RadioConsole {
     auto_reply: Option<String>,
-    /// Where a typed reply goes: the index of the simulated radio that received the last message,
-    /// and the Meshtastic node number and name of that message's sender.
+    /// The sender of the last received message, to whom a typed reply is sent. Holds the index of
+    /// the simulated radio that received the message, the sender's Meshtastic node number, and the
+    /// sender's name.
     last_sender: Option<(usize, NodeNum, String)>,
-    /// The kind of peer that the radio connects to, "bridge" or "node", for use in messages.
+    /// The word that status messages use for what the simulated radio connects to: "bridge" or
+    /// "node".
     upstream: &'static str,
     is_online: bool,
 }

@@ -18,7 +18,8 @@ use crate::{
 /// The file that keeps the radio's identity across runs: a 32-byte secret in hexadecimal.
 const KEY_FILE: &str = "radio.key";
 
-/// An error in finding the cluster or loading the radio's key.
+/// An error that prevents `heliograph radio` from finding the cluster or from loading the simulated
+/// radio's key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum SetupError {
@@ -34,12 +35,13 @@ enum SetupError {
          release"
     )]
     DevTooOld(PathBuf),
-    /// The key file does not contain 32 bytes in hexadecimal.
+    /// The simulated radio's key file does not contain 32 bytes in hexadecimal.
     #[error("{0} is not a valid radio key: remove it to generate a new key")]
     InvalidKeyFile(PathBuf),
 }
 
-/// The identity and connection settings of a simulated radio.
+/// The secret that determines a simulated Meshtastic radio's identity, and the URLs that the radio
+/// uses.
 pub(super) struct RadioSetup {
     pub(super) mqtt_urls: Vec<String>,
     /// The URL of the web app from which users can message the radio, if known.

@@ -34,14 +34,14 @@ use crate::{
     fs_util, serve,
 };
 
-/// The reason why `verify` failed.
+/// The reason why `heliograph verify`, which checks a data directory for corruption, failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum VerifyError {
-    /// The directory has no lock file, so it is not a node's data directory.
+    /// The directory to verify is not a node's data directory, because it has no `lock` file.
     #[error("{0} is not a node's data directory: it has no `lock` file")]
     NotADataDir(PathBuf),
-    /// Corruption was found. The details have already been printed.
+    /// `verify` found corrupt data, and has already printed the details.
     #[error("found corruption in {}: see the report above", plural(count, "place"))]
     Corrupt {
         /// The number of places in the data directory where corruption was found.
@@ -91,7 +91,7 @@ fn acquire_lock(dir: &Path) -> Result<File, ExitError> {
     }
 }
 
-/// Checks the contents of one data directory.
+/// Checks the files in one node's data directory for corruption.
 struct Verifier<'a> {
     dir: &'a Path,
     scratch: Option<&'a Path>,
@@ -116,8 +116,8 @@ impl Verifier<'_> {
         Ok(report)
     }
 
-    /// Checks the node's state store (its sled database) for corruption, using a temporary copy.
-    /// Returns `None` if the store is missing, or is so corrupt that it cannot be opened.
+    /// Checks the database that holds the node's applied Raft state for corruption, using a
+    /// temporary copy. Returns `None` if the database is missing, or is too corrupt to open.
     fn verify_state(&self, report: &mut Report) -> Result<Option<StateInspection>, ExitError> {
         let state_dir = self.dir.join("state");
         if !state_dir.is_dir() {
@@ -171,8 +171,8 @@ impl Verifier<'_> {
                 .collect();
             report.add(Finding::corrupt_log(corruption, &groups));
         }
-        // The loop above reported the log files in `log.corruptions`. Also report each Raft group
-        // whose log is corrupt in a file that is not in that list.
+        // Report each Raft group whose log is corrupt. Skip the files in `log.corruptions`, because
+        // they have already been reported.
         for (group, corruption) in &log.corrupt_groups {
             if !log.corruptions.iter().any(|other| other.path == corruption.path) {
                 report.add(Finding::corrupt_log(corruption, &[*group]));
@@ -253,7 +253,8 @@ fn copy_to_temp_dir(
     Ok(temp_dir)
 }
 
-/// A progress bar on standard error, hidden if that is not a terminal.
+/// The progress bar that `verify` shows on standard error. It is hidden if standard error is not a
+/// terminal.
 struct Progress(ProgressBar);
 
 impl Progress {

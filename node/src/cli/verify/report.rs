@@ -1,5 +1,5 @@
-//! The report of `heliograph verify`: the status of each file, and the impact and remedy of each
-//! finding.
+//! The report that `heliograph verify` prints. It shows whether each file is corrupt, how each
+//! corruption affects the node, and how to repair it.
 
 use std::{
     collections::BTreeMap,
@@ -25,21 +25,21 @@ const REBUILD_REMEDY: &str = "start the node, which moves state/ aside and rebui
 const RESEED_REMEDY: &str = "start the node, which re-seeds these replicas (copies them again from other nodes) if a \
      majority of each Raft group is intact; check this disk";
 
-/// One instance of corruption in the data directory.
+/// One place in a node's data directory where `verify` found corruption.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
-    /// The affected file, relative to the data directory.
+    /// The path of the corrupt file, relative to the data directory.
     path: PathBuf,
-    /// The byte offset of the corruption, if known.
+    /// The byte offset of the corruption within the file, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
     /// The names of the Raft groups that the corruption affects. Empty in two cases: no group is
     /// affected, or all groups are.
     groups: Vec<String>,
-    /// A description of what is corrupt in the file, for the operator.
+    /// A description for the operator of what is corrupt in the file.
     #[serde(rename = "what")]
     problem: String,
-    /// A description of how the corruption affects the node.
+    /// A description for the operator of how the corrupt data affects the node.
     #[serde(rename = "means")]
     impact: &'static str,
     /// A description of what the operator should do to repair the corruption.
@@ -65,7 +65,7 @@ impl Finding {
         }
     }
 
-    /// Creates a finding for a state store that cannot be opened.
+    /// Creates the report entry for a node's state database that is too corrupt to open.
     pub(super) fn corrupt_database(error: &Error) -> Self {
         Self {
             impact: "the node cannot use the state store, but no accepted data is stored only there",
@@ -84,10 +84,13 @@ impl Finding {
         }
     }
 
-    /// Creates a finding for corruption in a Raft log file.
+    /// Creates the report entry for a corrupt Raft log file.
     pub(super) fn corrupt_log(corruption: &Corruption, groups: &[GroupId]) -> Self {
         let impact = match groups {
-            [] => "the node no longer needs the corrupt part of the log",
+            [] => {
+                "no replica is affected, because the node no longer needs the corrupt part of \
+                 the log"
+            }
             _ => {
                 "the replicas of these groups lost Raft log entries that they had acknowledged, \
                  so they cannot vote"
@@ -154,7 +157,7 @@ impl Finding {
     }
 }
 
-/// The result of verifying a data directory.
+/// The result of checking a node's data directory for corruption.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     #[serde(skip)]
@@ -177,7 +180,7 @@ impl Report {
         self.findings.push(finding);
     }
 
-    /// Adds an informational note that does not count as corruption.
+    /// Adds a note for the operator to the report of `verify`. A note does not count as corruption.
     pub(super) fn add_note(&mut self, note: &str) {
         self.notes.push(note.to_owned());
     }
@@ -186,7 +189,7 @@ impl Report {
         self.findings.len()
     }
 
-    /// Formats the report as one JSON object.
+    /// Formats the report of `verify` as one JSON object.
     pub(super) fn to_json(&self) -> String {
         let files: Vec<_> = self
             .files
