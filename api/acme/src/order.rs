@@ -24,7 +24,8 @@ use crate::{
 
 /// Timeout for reading or writing the ACME state in the cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the challenge responses to reach all nodes, because the CA may connect to any node.
+/// Time to wait until all cluster nodes have the responses to the ACME challenges. Every node needs
+/// the responses, because the certificate authority may connect to any node.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// Polling policy for the CA. The timeout applies to validation and again to issuance.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(45));

@@ -37,7 +37,8 @@ pub(crate) struct CertificateRow {
     pub(crate) names: Vec<String>,
     /// ACME directory URL of the issuing CA.
     pub(crate) directory_url: String,
-    /// Time at which the order completed, in milliseconds since the Unix epoch.
+    /// Time at which the certificate authority completed the order for this certificate, in
+    /// milliseconds since the Unix epoch.
     pub(crate) requested_at_ms: u64,
     /// Certificate chain in PEM format, leaf certificate first.
     pub(crate) chain: String,
@@ -101,21 +102,23 @@ pub(crate) fn entity_id() -> EntityId {
     EntityId::new(CERTIFICATES, "clients").expect("the constant is a valid entity key")
 }
 
-/// Returns the milliseconds until a certificate must be ordered, and the DNS names to order it for.
+/// Returns the number of milliseconds until the next certificate must be ordered. Also returns the
+/// DNS names that the new certificate must cover.
 ///
-/// The current certificate may have been ordered after this node loaded its configuration. In that
-/// case, the certificate's names are used instead of the configured names. Otherwise, nodes with
-/// different configurations would replace each other's certificates forever.
+/// Normally these are the configured names. If the current certificate was ordered after this node
+/// loaded its configuration, the certificate's names are returned instead. Without this rule, nodes
+/// with different configurations would replace each other's certificates forever.
 pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
 ) -> Result<(u64, Vec<String>), TxnError> {
     // Use the wall clock, because certificates expire in real time. The cluster's replicated clock
-    // (`txn.now()`) does not follow a large jump of the wall clock until the jump is confirmed.
+    // (`txn.now()`) may be behind, because it ignores a large jump of the wall clock until the new
+    // date is confirmed.
     let now_ms = txn.wall_clock()?;
-    // A certificate is newer than this node's configuration if its order time is in this range. An
-    // order time far in the future does not count, because it was recorded while the clock was
-    // wrong.
+    // If the certificate was ordered within this time range, it is newer than this node's
+    // configuration. The range excludes times far in the future, because such a time can only come
+    // from a wrong clock.
     let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
     let (due_ms, names) = match txn.get::<CertificateRow>("")? {
         Some(certificate) if recent.contains(&certificate.requested_at_ms) => {

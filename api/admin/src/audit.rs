@@ -25,7 +25,8 @@ const MAX_ENTRIES: usize = 500;
 const QUEUE_CAPACITY: usize = 64;
 /// Start and end of the key range for audit entries. In ASCII, '0' follows '/'.
 const ENTRY_KEY_RANGE: [&str; 2] = ["entry/", "entry0"];
-/// Routes that are not audited, because they are read-only and a backup calls them many times.
+/// Admin API routes whose requests are not written to the audit log. These routes only read data,
+/// and each backup calls them many times.
 const UNAUDITED_ROUTES: [&str; 3] = ["admin_copy", "admin_piece", "admin_blob"];
 
 /// An audit log entry for one requested change.
@@ -33,7 +34,7 @@ const UNAUDITED_ROUTES: [&str; 3] = ["admin_copy", "admin_piece", "admin_blob"];
 struct AuditRow {
     /// Time of the entry, in milliseconds since the Unix epoch.
     time_ms: u64,
-    /// The route name without the `admin_` prefix.
+    /// The requested action: the name of the admin API route without the `admin_` prefix.
     action: String,
     /// The node that the request targeted, if any.
     node: Option<u16>,

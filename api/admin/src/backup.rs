@@ -38,7 +38,10 @@ pub(crate) async fn wait_for_snapshot(
     ctx: &mut RequestContext,
 ) -> Result<HttpResponse, Problem> {
     let pending: PendingSnapshot = ctx
-        .json("Send one of the pending snapshots returned by POST /admin/v1/backup/cut, unchanged.")
+        .json(
+            "The request body must be one of the pending snapshots that POST \
+             /admin/v1/backup/cut returned. Do not modify it.",
+        )
         .await?;
     let group = pending.group;
     match admin.wait_for_snapshot(pending, Instant::now() + SNAPSHOT_TIMEOUT).await {
@@ -61,8 +64,9 @@ pub(crate) async fn read_snapshot_chunk(
 ) -> Result<HttpResponse, Problem> {
     let ChunkRequest { snapshot, offset } = ctx
         .json(
-            "Send {\"copy\": …, \"offset\": …}, where `copy` is the response of POST \
-             /admin/v1/backup/copies.",
+            "Send {\"copy\": …, \"offset\": …}. Set `copy` to the snapshot description that \
+             POST /admin/v1/backup/copies returned. Set `offset` to the position of the first \
+             byte to read.",
         )
         .await?;
     let chunk = admin.read_snapshot_chunk(snapshot, offset, deadline).await.map_err(to_problem)?;
@@ -77,8 +81,9 @@ pub(crate) async fn read_blob_chunk(
 ) -> Result<HttpResponse, Problem> {
     let chunk: BlobChunkRef = ctx
         .json(
-            "Send {\"group\": 1, \"blob\": \"…\", \"piece\": 0}, where `blob` is a blob name \
-             from a snapshot.",
+            "Send {\"group\": 1, \"blob\": \"…\", \"piece\": 0}. `group` is the Raft group, \
+             `blob` is the name of a blob (a stored file or large message) from a snapshot, and \
+             `piece` is the index of the chunk to read.",
         )
         .await?;
     Ok(binary_response(admin.read_blob_chunk(chunk, deadline).await.map_err(to_problem)?))

@@ -60,7 +60,8 @@ impl CaStore {
     }
 
     pub(crate) async fn store(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"certificate\": PEM, \"key\": PEM}, or run `heliograph cluster certificates` \
+        let hint = "Send {\"certificate\": PEM, \"key\": PEM} with the certificate authority's \
+             certificate and private key. Alternatively, run `heliograph cluster certificates` \
              with `--store-ca`.";
         let ca: ClusterCa = ctx.json(hint).await?;
         self.put(Some(&ca)).await

@@ -44,8 +44,8 @@ impl LastBackupStore {
     pub(crate) async fn record(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let backup: BackupRow = ctx
             .json(
-                "Send {\"begun_ms\": …} with the start time of the backup. `heliograph backup` \
-                 does this automatically.",
+                "Send {\"begun_ms\": …} with the start time of the backup in milliseconds since \
+                 the Unix epoch. `heliograph backup` sends this request automatically.",
             )
             .await?;
         let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {

@@ -167,8 +167,8 @@ struct DrainRequest {
     until: DrainUntil,
 }
 
-/// Request body for salvaging a quarantined replica. Salvaging recovers messages from the data of a
-/// replica that diverged from its Raft group.
+/// Request body for recovering (salvaging) messages from a replica whose data no longer matches its
+/// Raft group. Such a replica's data is kept separately, in quarantine.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SalvageRequest {
@@ -206,7 +206,8 @@ impl AdminState {
     }
 
     async fn drain(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        const HINT: &str = "Send an empty body, or {\"until\": …} with \"restart\" or \"undrain\".";
+        const HINT: &str = "Send an empty body, or send {\"until\": …} to choose when the drain ends. `until` \
+             must be \"restart\" or \"undrain\".";
         let node = node(ctx)?;
         let DrainRequest { until } =
             if ctx.has_body() { ctx.json(HINT).await? } else { DrainRequest::default() };
@@ -223,7 +224,8 @@ impl AdminState {
 
     async fn salvage(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let node = node(ctx)?;
-        let hint = "Send {\"action\": …} with \"replay\", \"discard\" or \"force-discard\".";
+        let hint = "Send {\"action\": …}, where `action` is \"replay\", \"discard\" or \
+             \"force-discard\".";
         let SalvageRequest { action } = ctx.json(hint).await?;
         let deadline = Instant::now() + backup::SNAPSHOT_TIMEOUT;
         let report = self.admin.salvage(node, action, deadline).await.map_err(to_problem)?;
@@ -262,7 +264,7 @@ impl AdminState {
         tracing::info!(
             action = ?resolution,
             count,
-            "operator resolved dead letters (failing internal messages)"
+            "operator retried or dropped dead letters (internal messages that keep failing)"
         );
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
@@ -306,7 +308,8 @@ impl AdminState {
     }
 
     async fn set_quota(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"device\": \"…\", \"quota\": {…}} as in docs/reference/admin-http.md.";
+        let hint = "Send {\"device\": \"…\", \"quota\": {…}}. The fields of `quota` are described in \
+             docs/reference/admin-http.md.";
         let QuotaRequest { device, quota } = ctx.json(hint).await?;
         self.execute(AdminCommand::SetQuota { device, quota }).await
     }

@@ -6,22 +6,25 @@ heliograph_server::codes! {
     /// The request is well-formed JSON but has invalid fields.
     VALIDATION_FAILED = 422 "validation_failed", "Some fields are not valid", "Correct the fields named in `errors`.";
     /// The sign-in signature is invalid, or the challenge is expired or already used.
-    SIGNATURE_INVALID = 401 "signature_invalid", "Invalid signature", "Get a challenge from /api/v1/mesh/auth/challenge?public_key=…, sign its `text` with \
-         that key (Ed25519), and send `signature` and `challenge`. A challenge can be used once \
-         and expires after 5 minutes.";
+    SIGNATURE_INVALID = 401 "signature_invalid", "Invalid signature", "First get a challenge from /api/v1/mesh/auth/challenge?public_key=…. Sign the `text` \
+         field of the response with your Ed25519 private key. Then send `public_key`, \
+         `challenge` and `signature`. A challenge can be used once and expires after 5 minutes.";
     /// The billing webhook has a missing or invalid signature.
-    WEBHOOK_SIGNATURE_INVALID = 401 "webhook_signature_invalid", "Invalid webhook signature", "Put the webhook's secret in the file that `mesh.billing.webhook-secret-file` names.";
+    WEBHOOK_SIGNATURE_INVALID = 401 "webhook_signature_invalid", "Invalid webhook signature", "Copy the webhook's secret from the billing server into the file that is configured as \
+         `mesh.billing.webhook-secret-file`.";
     /// The billing server is unreachable or rejected the request.
     BILLING_UNAVAILABLE = 503 "billing_unavailable", "The billing server is unavailable", "Retry with the same Idempotency-Key to avoid creating a second order.";
     /// The account's plan does not allow sending messages.
     PLAN_REQUIRED = 402 "plan_required", "The account's plan does not include messages to radios", "Choose a plan from /api/v1/mesh/plans and ask the operator for it.";
     /// The monthly message quota is exhausted.
-    QUOTA_EXCEEDED = 402 "quota_exceeded", "Monthly message quota exceeded", "Wait until the quota resets at `month_ends`, or upgrade to a larger plan.";
+    QUOTA_EXCEEDED = 402 "quota_exceeded", "Monthly message quota exceeded", "Wait until the quota resets, or upgrade to a larger plan. The `month_ends` field of \
+         this response contains the reset time.";
     /// The account's plan does not include bulk sending or webhooks.
-    API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan with `api` enabled.";
+    API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan that includes bulk sending and \
+         webhooks (`api` is true).";
     /// The account has blocked the radio, or the radio has blocked the account.
-    BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you or the radio's owner blocked the other. To remove your own block, call \
-         DELETE /api/v1/mesh/blocks/….";
+    BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you have blocked this radio, or the radio's owner has blocked you. To remove \
+         your own block, call DELETE /api/v1/mesh/blocks/….";
     /// The plan's member limit is reached.
     TOO_MANY_MEMBERS = 409 "too_many_members", "The plan's member limit is reached", "Remove a member with DELETE /api/v1/mesh/members/…, or upgrade to a plan with more \
          `members`.";
@@ -32,14 +35,15 @@ heliograph_server::codes! {
     /// The plan requires an allowlist of radios, and the recipient is not on it.
     NODE_NOT_ALLOWED = 403 "node_not_allowed", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
     /// The allowlist has as many radios as the plan permits.
-    TOO_MANY_NODES = 409 "too_many_nodes", "The plan's radio limit is reached", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
+    TOO_MANY_NODES = 409 "too_many_nodes", "The account has added the maximum number of radios that its plan allows", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
     /// The token is invalid, expired or revoked.
     SESSION_INVALID = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
     /// No gateway has received a packet from this radio yet.
-    NODE_UNKNOWN = 404 "node_unknown", "No gateway has heard this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its node \
-         info. This can take up to 3 hours.";
+    NODE_UNKNOWN = 404 "node_unknown", "No gateway has received a packet from this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its name \
+         and public key. The next broadcast can take up to 3 hours.";
     /// The node number derived from the key belongs to another mesh node.
-    NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use", "Generate a new key pair. The node number is derived from the public key.";
+    NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use", "Generate a new key pair. The node number is derived from the public key, so a new key \
+         gives a different number.";
     /// The account has no virtual node.
     NODE_MISSING = 409 "node_missing", "The account has no virtual node yet", "Create a virtual node with PUT /api/v1/mesh/account/node.";
     /// The message id is already used by a different message.
@@ -47,11 +51,12 @@ heliograph_server::codes! {
     /// The packet id is already used by another pending message.
     PACKET_ID_IN_USE = 409 "packet_id_in_use", "The packet id is already in use", "Get new ids from /api/v1/mesh/packet-ids and encrypt the message again.";
     /// The message cannot be deleted because it has not been transmitted yet.
-    MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway", "Delete the message after it is transmitted or fails. If no gateway transmits it within \
-         a day, it fails and is refunded.";
+    MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway to transmit it", "Wait until the message is transmitted or has failed, then delete it. If no gateway \
+         transmits the message within a day, it fails and no longer counts toward your quota.";
     /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
-    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "Encrypt the message for the radio's `public_key` and send it in `sealed`. No gateway \
-         that hears this radio supports plaintext (see `takes_texts`).";
+    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "No gateway in range of this radio can send plaintext (the radio's `takes_texts` field \
+         is false). Encrypt the message with the radio's `public_key`, and send the result in \
+         the `sealed` field.";
     /// The plaintext message contains a word that the operator has blocked.
     TEXT_BLOCKED = 422 "text_blocked", "The text contains a blocked word", "Reword the text, or send it encrypted.";
     /// The account has tried too many keys for its virtual node.
@@ -61,5 +66,5 @@ heliograph_server::codes! {
     /// The radio's hourly limit for messages from web users is reached.
     NODE_RATE_LIMITED = 429 "node_rate_limited", "Too many messages were sent to this radio", "Retry later. A radio accepts 10 messages per hour from all web users combined.";
     /// The radio has the maximum number of pending messages.
-    NODE_QUEUE_FULL = 429 "node_queue_full", "Too many messages are queued for this radio", "Retry after the radio acknowledges its pending messages.";
+    NODE_QUEUE_FULL = 429 "node_queue_full", "Too many messages are queued for this radio", "Retry after the radio has acknowledged the messages that are already queued for it.";
 }

@@ -14,8 +14,8 @@ use crate::{auth::ExternalIssuer, billing::BillingConfig, plans::Plan};
 pub struct MeshConfig {
     /// Address of the MQTT listener that gateways connect to.
     pub listen: SocketAddr,
-    /// Transport security of the MQTT listener. Radios on private or trusted networks may connect
-    /// without TLS, because some boards do not support it.
+    /// Whether and how the MQTT listener uses TLS. Radios on private or trusted networks may
+    /// connect without TLS, because some radio hardware does not support TLS.
     pub security: Security,
     /// Name of the mesh's primary channel, as configured on the radios.
     pub channel: String,
@@ -30,7 +30,8 @@ pub struct MeshConfig {
     pub contact: Option<String>,
     /// External identity providers whose tokens are accepted.
     pub issuers: Vec<ExternalIssuer>,
-    /// Public URL of the cluster. Sign-in signatures are bound to its host.
+    /// Public URL of the cluster. Its host name is part of the text that clients sign to log in, so
+    /// the signature is valid only for this host.
     pub public_url: Option<String>,
     /// Maximum hop limit of a web user's message, from 0 to 7.
     pub max_hops: u32,

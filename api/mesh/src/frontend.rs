@@ -369,7 +369,8 @@ fn add_message_routes(routes: &mut Routes<'_>, services: &HttpServices) {
         );
 }
 
-/// Adds the routes for customers' programs and for the billing server's webhook.
+/// Adds the HTTP routes that other programs call: the inbox, bulk sending and webhook management
+/// for customers, and the webhook for the billing server.
 fn add_integration_routes(routes: &mut Routes<'_>, services: &HttpServices) {
     let HttpServices { billing, messages, feed, webhooks, .. } = services;
     let (webhooks_path, webhook_path) = (api_path("/webhooks"), api_path("/webhooks/{webhook}"));

@@ -6,12 +6,13 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-/// Key of the row that stores which cluster node holds the lease. The key sorts after all ids, so a
-/// scan of the ids stored next to it does not include it.
+/// Key of the row that stores which cluster node holds the lease. The same entity may also contain
+/// a list of rows keyed by id. This key sorts after all ids, so a scan of that list does not return
+/// the lease.
 const LEASE_KEY: &str = "~turn";
 
-/// A stored lease on a background task: the id of the cluster node that holds it, and the expiry
-/// time in milliseconds since the Unix epoch.
+/// A stored lease that lets one cluster node run a background task. The first field is the id of
+/// that node. The second is the lease's expiry time in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease(u64, u64);
 impl Row for Lease {}

@@ -1,7 +1,8 @@
-//! Periodic maintenance: reconciles orders whose webhook never arrived and updates the queue
-//! metrics.
+//! The periodic maintenance task of the mesh frontend. It updates the metrics for the gateways'
+//! message queues. It also asks the billing server for the status of open orders, in case a webhook
+//! about a payment was lost.
 //!
-//! Only the cluster node that holds the maintenance lease does this work.
+//! Only one cluster node, chosen by a lease, does this work.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +20,8 @@ use crate::{
     plans::refunds,
 };
 
-/// Time between two maintenance runs.
+/// Time between two runs of the task that updates the mesh metrics and checks open orders for
+/// payments.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Totals for the messages queued at all gateways.
@@ -29,7 +31,7 @@ struct QueueStats {
     oldest_secs: u64,
 }
 
-/// The periodic maintenance task.
+/// The periodic task that updates the mesh metrics and checks open orders for payments.
 pub(crate) struct Maintenance {
     pub(crate) cluster: Arc<ClusterClient>,
     /// The billing service, or `None` if billing is not configured.
@@ -45,8 +47,8 @@ impl Maintenance {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             if let Err(problem) = self.tick(&mut reconciler).await {
-                // Maintenance failed because the cluster is unavailable. The next iteration of the
-                // loop tries again.
+                // The metrics and orders could not be updated because the cluster is unavailable.
+                // The next iteration of the loop tries again.
                 tracing::debug!(code = problem.code().as_str(), "mesh maintenance failed");
             }
         }
@@ -59,8 +61,8 @@ impl Maintenance {
             !(gateways.is_empty() && self.billing.is_none()) && self.acquire_lease().await?;
         let mut stats = QueueStats::default();
         let now_ms = self.cluster.now_ms();
-        // Only the cluster node that holds the maintenance lease reads the gateways' queues. All
-        // other nodes report zero queued messages.
+        // Only one cluster node, the holder of the lease for this task, reads the gateways' queues.
+        // All other nodes therefore report zero queued messages.
         for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
             let status =
                 self.cluster.read(&gateway_entity(number), jobs_and_neighbors::read_status).await?;

@@ -4,9 +4,11 @@ use heliograph_server::MetricSet;
 
 /// Number of gateways connected to this cluster node.
 pub(crate) const CONNECTED_GATEWAYS: &str = "heliograph_mesh_gateways";
-/// Packets that gateways accepted for transmission, by `kind`.
+/// Metric that counts the packets that gateways accepted for transmission to radios. The `kind`
+/// label is the packet type.
 pub(crate) const PACKETS_TRANSMITTED: &str = "heliograph_mesh_packets_transmitted_total";
-/// Packets received from gateways, by `kind`.
+/// Metric that counts the radio packets that gateways passed to this cluster node. The `kind` label
+/// is the packet type.
 pub(crate) const PACKETS_RECEIVED: &str = "heliograph_mesh_packets_received_total";
 /// Rejected MQTT logins, by `reason`.
 pub(crate) const FAILED_LOGINS: &str = "heliograph_mesh_failed_logins_total";
@@ -24,7 +26,8 @@ pub(crate) const WEBHOOK_DELIVERIES: &str = "heliograph_mesh_webhook_deliveries_
 
 /// Messages refunded to monthly quotas.
 pub(crate) const REFUNDED_MESSAGES: &str = "heliograph_mesh_refunds_total";
-/// Number of orders that need an operator's review.
+/// Metric for the number of plan orders whose payment was late or had the wrong amount. An operator
+/// must review these orders.
 pub(crate) const ORDERS_NEEDING_REVIEW: &str = "heliograph_mesh_irregular_orders";
 
 /// Histograms that measure waits of up to a day and need wider buckets than request latencies.
@@ -38,25 +41,30 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (WEBHOOK_DELIVERIES, "Webhook delivery attempts, by outcome"),
         (
             REFUNDED_MESSAGES,
-            "Messages refunded to monthly quotas, reported by the node that runs mesh \
-             maintenance",
+            "Messages that were refunded to the monthly quotas of accounts. Only one node \
+             reports the total for the cluster",
         ),
     ],
     gauges: &[
         (
             QUEUED_MESSAGES,
-            "Messages queued at all gateways, reported by the node that runs mesh maintenance",
+            "Messages that wait at any gateway for transmission. Only one node reports the \
+             total for the cluster",
         ),
         (OLDEST_QUEUED_SECONDS, "Age of the oldest message queued at any gateway"),
         (CONNECTED_GATEWAYS, "Meshtastic gateways connected to this node"),
         (
             ORDERS_NEEDING_REVIEW,
-            "Orders with an irregular payment, reported by the node that runs mesh maintenance",
+            "Plan orders whose payment was late or had the wrong amount. Only one node reports \
+             the total for the cluster",
         ),
     ],
     histograms: &[
         (AIRTIME_SECONDS, "Airtime of a transmitted packet, estimated from its length"),
-        (QUEUE_WAIT_SECONDS, "Time that a message waited for a gateway"),
+        (
+            QUEUE_WAIT_SECONDS,
+            "Time that a message waited until a gateway accepted it for transmission",
+        ),
     ],
     labels: &[
         (PACKETS_TRANSMITTED, "kind", &["message", "announcement", "acknowledgement"]),

@@ -152,8 +152,8 @@ pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, By
     (format!("{}{target}", plaintext::OUTBOUND_TOPIC_PREFIX), document.into())
 }
 
-/// Returns a web user's name as shown on radios, marked so that it cannot impersonate a radio or
-/// the relay.
+/// Returns a web user's name in the form that radios display. The suffix `[web]` is added, so that
+/// the user cannot impersonate a radio or the relay.
 pub(crate) fn web_display_name(name: &str) -> String {
     // Bidirectional control characters could reverse the text that follows the name.
     let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');

@@ -62,7 +62,7 @@ impl PushService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.auth.authorize(ctx).await?;
-        let hint = "Send the result of PushSubscription.toJSON().";
+        let hint = "Send the JSON that the browser's PushSubscription.toJSON() method returns.";
         let SubscriptionBody { endpoint, keys } = ctx.json(hint).await?;
         let target =
             PushSubscription::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {

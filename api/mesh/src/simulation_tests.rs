@@ -105,7 +105,8 @@ impl Simulation {
     fn send_random_messages(&mut self) {
         let user = self.rng.random_range(0..USERS);
         let (count, to) = match self.rng.random_bool(0.05) {
-            // Send enough messages to reach one radio's hourly limit.
+            // Send 10 messages to the same radio, so that the radio reaches its limit of messages
+            // per hour.
             true => (10, 10),
             false => (1, 10 + self.rng.random_range(0..RADIOS)),
         };
@@ -232,9 +233,9 @@ fn simulated_month_finishes_all_messages_and_balances_quotas() {
                 send_times.entry(row.node).or_default().extend(queued.map(|_| row.history[0].1));
             }
         }
-        // Check that no radio accepted more than 10 messages in an hour. The recorded times are
-        // send times, and the limit is applied up to a minute after sending. The check therefore
-        // uses 59 minutes.
+        // Check that no radio accepted more than 10 messages in an hour. The test knows only when
+        // each message was sent, and the relay applies the limit up to a minute later. The check
+        // therefore uses a window of 59 minutes.
         for times in send_times.values_mut() {
             times.sort_unstable();
             let window_ms = 3_600_000 - 60_000;

@@ -119,8 +119,8 @@ impl TestWorld {
     fn arrival_time(&mut self, from: &EntityId, to: &EntityId) -> u64 {
         let Some(delay_rng) = &mut self.delay_rng else { return self.now_ms };
         let at_ms = self.now_ms + delay_rng.random_range(0..60_000_u64);
-        // Search only the next minute for earlier messages on the same route, because no message is
-        // delayed longer than that.
+        // Look for pending messages with the same sender and recipient, which must arrive first.
+        // Searching the next minute is enough, because no message is delayed longer than that.
         let upcoming = self.pending.range(..=(self.now_ms + 60_000, u64::MAX));
         let mut same_route =
             upcoming.rev().filter(|(_, (a, b, _))| from != to && (a, b) == (from, to));

@@ -51,8 +51,9 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// The `img-src` directive of the Content-Security-Policy header. For the page with the map, the
 /// URL of the tile server is appended to it.
 const IMG_SRC_DIRECTIVE: &str = "img-src 'self' blob:";
-/// Maximum length of a QR code's text. An invitation URL takes about 100 bytes. Encoding 512 bytes
-/// would give any anonymous request milliseconds of CPU time.
+/// Maximum length of the text in a QR code, in bytes. An invitation URL needs about 100 bytes. The
+/// limit is low because anyone can request a QR code, and encoding 512 bytes would take
+/// milliseconds of CPU time.
 const MAX_QR_TEXT_BYTES: usize = 200;
 
 /// Name, content type and content of the language-independent assets. Browsers cache all of them.

@@ -196,10 +196,11 @@ struct Bridge {
 }
 
 impl Bridge {
-    /// Keeps a relay connection open until the radio changes or shutdown is requested.
+    /// Keeps a connection to a relay open, and reconnects after failures. Returns when the radio
+    /// connects, disconnects or changes its configuration, or when shutdown is requested.
     ///
-    /// Without a radio, the bridge stays disconnected, because it could not transmit the relay's
-    /// messages.
+    /// While no radio is connected, the bridge does not connect to a relay, because it could not
+    /// transmit the relay's messages.
     async fn serve(&mut self) -> Result<Infallible, Interrupt> {
         let Some(node) = self.node.clone() else { return self.run_until(pending()).await };
         loop {
@@ -436,7 +437,7 @@ impl Bridge {
             to_radio,
             waiting,
             dropped,
-            "envelope counts since the last report"
+            "message counts since the previous statistics log line"
         );
         self.next_stats_at = Instant::now() + STATS_INTERVAL;
     }

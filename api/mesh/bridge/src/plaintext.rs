@@ -17,8 +17,9 @@ use prost::Message as _;
 
 use crate::backlog::MAX_DATA_BYTES;
 
-/// Number of sent texts to track for delivery reports. The radio reports a failure within minutes
-/// and sends at most one text every 2 seconds.
+/// Number of recently sent texts that the bridge remembers, so that it can match delivery reports
+/// to them. This is enough because the radio sends at most one text every 2 seconds and reports a
+/// failure within minutes.
 const MAX_TRACKED_TEXTS: usize = 128;
 
 /// The reason why a text from the relay cannot be sent by the radio.
@@ -108,9 +109,9 @@ impl PlaintextProxy {
         let (topic, from) = match data.as_routing() {
             Some((id, error)) => {
                 let target = match self.target(id) {
-                    // Report a success only if the recipient sent the acknowledgment. Our own radio
-                    // also creates an acknowledgment when it hears another radio rebroadcast the
-                    // packet, which does not prove delivery.
+                    // Report a success only if the recipient sent the acknowledgment. The bridge's
+                    // own radio also creates an acknowledgment when another radio rebroadcasts the
+                    // packet, but a rebroadcast does not prove delivery.
                     Some(target) if error != 0 || target == sender => target,
                     // The packet id is unknown, so the text was sent before the bridge started.
                     // Forward the delivery report only if it comes from another radio.
@@ -267,8 +268,9 @@ mod tests {
             check_status(NodeNum(9), 5, Arrived).is_none(),
             "an acknowledgment from another node must not count as delivery"
         );
-        // The bridge does not know packet 6, as if that text was sent before the bridge started.
-        // The bridge forwards the recipient's delivery report, but not a report from its own radio.
+        // The bridge has no record of packet 6, which simulates a text that was sent before the
+        // bridge started. For such a packet, the bridge must forward a delivery report from the
+        // recipient and drop a report from its own radio.
         assert!(check_status(TARGET, 6, Arrived).is_some());
         assert!(check_status(RADIO, 6, MaxRetransmit).is_none());
     }

@@ -105,11 +105,11 @@ impl ClientApi {
         publishes.into_iter().chain(other).for_each(|payload| self.send(payload));
     }
 
-    /// Handles an application's request to send a packet. Drops duplicates and rate-limited
-    /// packets.
+    /// Handles an application's request to send a packet. Drops the packet if it is a duplicate or
+    /// exceeds the rate limit.
     ///
-    /// As in the firmware, the application receives the rate limit error only if the packet names
-    /// this radio as its sender.
+    /// The rate limit error is reported to the application only if the packet's `from` field is
+    /// this radio's node number. The real firmware behaves the same way.
     fn on_send_request(&mut self, packet: Packet, now: Duration) -> LinkEvent {
         if packet.id != 0 {
             if self.seen.contains(&packet.id) {

@@ -125,8 +125,9 @@ fn app_text_is_sent_as_radio_and_reply_is_delivered() {
 
     app.radio.send_text(1, own, "hello Alice", app.now).unwrap();
     let received = app.advance(10 * SECOND);
-    // Two packets arrive. The first is the text. The gateway radio acknowledges the text, and the
-    // second packet confirms that acknowledgment.
+    // The application must receive two packets from the other radio. The first is the text, which
+    // the gateway radio acknowledges. In the second packet, the other radio confirms that it
+    // received the gateway's acknowledgment.
     let [FromRadioPayload::Packet(packet), FromRadioPayload::Packet(_)] = &received[..] else {
         panic!("{}", received.len())
     };

@@ -6,7 +6,8 @@ use heliograph_mesh_wire::Channel;
 
 /// Maximum number of radios in one simulated mesh.
 const MAX_NODES: usize = 50;
-/// Maximum length of the configured radio name. The firmware's name field is 4 bytes longer.
+/// Maximum length of the configured radio name, in bytes. This is 4 bytes less than the size of the
+/// name field in the firmware.
 const MAX_NAME_BYTES: usize = 36;
 
 /// Settings for a simulated gateway radio and its mesh.

@@ -229,8 +229,8 @@ impl Driver {
                 was_connected = self.drive(Some(Box::new(socket)), None).await?;
                 self.radio.on_disconnected();
             }
-            // If this connection had worked, try all other servers before waiting. Servers that
-            // failed earlier may have recovered.
+            // If a working connection has just ended, try all other servers again before waiting,
+            // because servers that failed earlier may have recovered.
             untried = if was_connected { addresses.len() - 1 } else { untried - 1 };
             if untried == 0 {
                 if !was_connected {

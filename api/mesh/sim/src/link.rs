@@ -67,8 +67,9 @@ pub enum ConnectRejection {
     /// The client is not authorized (return code 5).
     #[error("the radio is not authorized to connect to this server")]
     NotAuthorized,
-    /// The server rejected the connection with a return code other than 2 to 5. This is reported as
-    /// an unsupported MQTT version.
+    /// The server rejected the connection with a CONNACK return code that has no variant of its own
+    /// (any code except 2 to 5). The error message assumes that the server does not support the
+    /// radio's MQTT version.
     #[error("the server does not support the radio's MQTT version")]
     Protocol,
 }

@@ -260,8 +260,9 @@ impl SimNode {
         shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::PkiFailed))
     }
 
-    /// Builds an acknowledgment for packet `id`. If the packet arrives again, returns the same
-    /// acknowledgment, until the other radio has confirmed that acknowledgment.
+    /// Builds an acknowledgment for packet `id`. If an earlier acknowledgment for the same packet
+    /// is still waiting for the other radio's confirmation, returns that earlier acknowledgment
+    /// instead.
     fn acknowledge(&mut self, to: NodeNum, id: u32, now: Duration) -> Packet {
         let ack_for = Some((to.0, id));
         if let Some(entry) = self.unacked.iter().find(|entry| entry.ack_for == ack_for) {

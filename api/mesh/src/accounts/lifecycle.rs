@@ -31,8 +31,9 @@ pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Resul
     Ok(is_unused)
 }
 
-/// Maximum number of mesh node numbers that one account may try to reserve. An attempt rarely
-/// fails: even with 65,000 mesh nodes, only 1 in 65,000 numbers is taken.
+/// Maximum number of mesh node numbers that one account may try to reserve. A low limit is enough,
+/// because a number is rarely taken. Even with 65,000 existing mesh nodes, only 1 attempt in 65,000
+/// fails.
 const MAX_NODE_ATTEMPTS: u32 = 32;
 
 /// Counts an attempt by the account to reserve a mesh node number. Returns `false` if the account
@@ -61,8 +62,8 @@ pub(crate) fn set_node(
 ) -> Result<Option<VirtualNode>, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     if account.node.as_ref().is_none_or(|existing| existing.number != node.number) {
-        // Start the packet ids of a new mesh node at a random value, because radios drop packets
-        // whose ids they have seen before.
+        // Give a new mesh node a random first packet id, because radios drop a packet if they have
+        // seen its id before.
         let [a, b, c, d, ..] = txn.generate_id();
         account.last_packet_id = u32::from_le_bytes([a, b, c, d]);
     }
@@ -97,8 +98,8 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     webhooks::retry_and_disable::remove_all(txn)?;
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
-    // Keep the sequence number of the last message change and the quota usage. If the user signs in
-    // again, both continue from their current values.
+    // Delete everything except two values: the quota usage, and the sequence number of the last
+    // message change. If the user signs in again, the new account continues with these values.
     let AccountRow { last_change_seq, usage, .. } = account;
     txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
     messages::deletion::sweep_messages(txn, account.last_change_seq)

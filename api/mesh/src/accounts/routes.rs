@@ -24,8 +24,8 @@ use crate::{
     word_filter::WordFilter,
 };
 
-/// Maximum length of an account's name. On radios it is shortened to fit 24 bytes with the web
-/// suffix.
+/// Maximum length of a web user's display name, in bytes. For radios, the name is shortened so that
+/// the name and the suffix `[web]` fit in 24 bytes.
 const MAX_NAME_BYTES: usize = 32;
 /// Maximum number of packet ids allocated per request.
 const MAX_PACKET_IDS: u32 = 100;
@@ -140,7 +140,8 @@ impl AccountService {
         Ok(json_response(StatusCode::OK, &json!({ "node_id": number })))
     }
 
-    /// Handles `POST packet-ids`: allocates packet ids for the client to encrypt messages with.
+    /// Handles `POST packet-ids`: allocates unique packet ids. The client needs these ids to
+    /// encrypt messages.
     pub(crate) async fn allocate_packet_ids(
         &self,
         ctx: &mut RequestContext,

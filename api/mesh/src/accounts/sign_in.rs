@@ -22,7 +22,8 @@ use crate::{
     request::{decode_base64, invalid_field, parse_key},
 };
 
-/// Sign-in rate limit per address. The burst lets a whole village behind one NAT sign in at once.
+/// Rate limit for sign-in attempts from one IP address. The burst is large because many users, such
+/// as a whole village, may share one address through NAT.
 const SIGN_IN_RATE: Rate = Rate { per_second: 1, burst: 100 };
 
 #[derive(Deserialize)]
@@ -76,8 +77,8 @@ impl SignInService {
         ))
     }
 
-    /// Builds a challenge from the nonce and a MAC that proves the cluster issued it for this
-    /// account.
+    /// Builds a sign-in challenge, which is the nonce followed by a message authentication code
+    /// (MAC). The MAC proves that the cluster issued the challenge for this account.
     fn build_challenge(&self, account_name: &str, nonce: &str) -> Result<String, Problem> {
         let mac = self
             .cluster

@@ -145,9 +145,10 @@ impl ExternalIssuers {
         })
     }
 
-    /// Returns the account name of a user of an external token issuer. `text` is the user's `sub`
-    /// claim. If several issuers are configured, `text` must be the issuer, a space and the `sub`
-    /// claim.
+    /// Returns the account name of a user who signs in through an external token issuer.
+    ///
+    /// `text` has the form `ISSUER SUBJECT`, where the subject is the `sub` claim of the user's
+    /// token. If only one issuer is configured, the subject alone is accepted too.
     pub(crate) fn account_for_subject(&self, text: &str) -> Option<String> {
         let mut issuers = self.entries.iter().map(|entry| entry.config.issuer.as_str());
         if let Some((iss, sub)) = text.split_once(' ')

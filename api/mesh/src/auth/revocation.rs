@@ -14,13 +14,14 @@ use crate::model::account::AccountMessage;
 
 /// Key of the row that records when the account was deleted.
 ///
-/// The key has the same prefix as the keys of used sign-in challenges, so the timer message that
-/// expires a challenge can also remove this row. Release 0.2 understands no other suitable timer
-/// message. The keys of challenges are hexadecimal, so they never equal this key.
+/// A timer must remove this row later, but release 0.2 has no timer message for that purpose. The
+/// code therefore reuses the timer message that removes used sign-in challenges, which requires
+/// their key prefix `s/`. This key cannot collide with a challenge, because the rest of a
+/// challenge's key is hexadecimal.
 const TOMBSTONE_KEY: &str = "s/deleted";
-/// How long the record of an account's deletion is kept if the account uses the cluster's own
-/// tokens. The value is twice the lifetime of a token. The extra day allows for differences between
-/// the clocks of cluster nodes.
+/// How long the cluster remembers that an account was deleted, if the account uses tokens that the
+/// cluster issued. The record must outlive all tokens, which are valid for 1 day. A second day is
+/// added because the clocks of cluster nodes can differ.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
 
 /// Records when an account was deleted, so that tokens issued before the deletion can be rejected.
@@ -44,9 +45,10 @@ pub(crate) fn is_revoked(
 ) -> Result<bool, TxnError> {
     Ok(match (last_deletion(txn)?, token.origin) {
         (0, _) => false,
-        // The token contains the account's last deletion time as it was at sign-in. A different
-        // value means that the account was deleted since. This check uses no clock, so it works
-        // even for a sign-in in the same second as the deletion.
+        // At sign-in, the time of the account's last deletion was copied into the token. If the
+        // stored time is different now, the account was deleted after that sign-in. This check
+        // needs no clock, so it works even if the sign-in and the deletion happened in the same
+        // second.
         (deleted_at, TokenOrigin::Cluster { last_deletion: Some(seen) }) => seen != deleted_at,
         (deleted_at, _) => token.issued_at <= deleted_at,
     })
@@ -58,8 +60,8 @@ pub(crate) fn revoke_all(
     token: &VerifiedToken,
     now: u64,
 ) -> Result<(), TxnError> {
-    // The deletion time must not be earlier than the token's issue time. `now` may be earlier,
-    // because the clock of the token's issuer may be ahead of this node's clock.
+    // To revoke the token, the recorded deletion time must be at least the token's issue time.
+    // `now` alone could be too early, because the issuer's clock may be ahead of this node's clock.
     let deleted_at = now.max(token.issued_at).max(last_deletion(txn)? + 1);
     txn.put(TOMBSTONE_KEY, &Tombstone { deleted_at });
     // Let the deletion record expire only if the cluster issued the token. An external issuer's

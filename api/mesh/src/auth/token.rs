@@ -37,9 +37,9 @@ pub(crate) struct VerifiedToken {
 pub(crate) enum TokenOrigin {
     /// The token was issued by this cluster.
     Cluster {
-        /// The time of the account's last deletion, as
-        /// [`last_deletion`](super::revocation::last_deletion) returned it when the user signed in.
-        /// `None` in tokens that release 0.2 issued.
+        /// The time of the account's last deletion, which was read with
+        /// [`last_deletion`](super::revocation::last_deletion) when the user signed in. `None` if
+        /// release 0.2 issued the token.
         last_deletion: Option<u64>,
     },
     /// A configured external issuer.
@@ -52,8 +52,9 @@ struct Claims {
     aud: String,
     sub: String,
     exp: u64,
-    /// The time of the account's last deletion, as it was stored when this token was issued. If the
-    /// stored time is different now, the token is revoked.
+    /// The time of the account's last deletion, copied from the account when this token was issued.
+    /// If the account now stores a different time, it has been deleted since then, and the token is
+    /// revoked.
     last_deletion: Option<u64>,
 }
 
@@ -110,8 +111,9 @@ impl TokenIssuer {
         let decoded =
             jsonwebtoken::decode::<Claims>(token, &self.decoding_key, &self.validation).ok()?;
         let Claims { sub, exp, last_deletion, .. } = decoded.claims;
-        // `time_until` also rejects an expiry time that is too far in the future. Otherwise a token
-        // that was issued while the clock was wrongly ahead would stay valid for too long.
+        // `time_until` returns 0 if the expiry time is further away than a token's lifetime, so
+        // such a token is rejected. Otherwise a token that was issued while the clock was set too
+        // far ahead would stay valid for too long.
         let lifetime = std::time::Duration::from_secs(TOKEN_TTL_SECS);
         (time_until(exp.saturating_mul(1000), now_ms, lifetime) > 0).then(|| VerifiedToken {
             account: sub,

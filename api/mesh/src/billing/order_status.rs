@@ -1,4 +1,5 @@
-//! Rules for how an order for a plan changes its status, such as from open to paid.
+//! Rules that update the payment status of a customer's order for a plan, for example from open to
+//! paid.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use super::{
 };
 use crate::model::account::{AccountMessage, account_entity};
 
-/// How long after its creation an unpaid order is still checked for a payment. BTCPay monitors an
-/// invoice for a day, and an operator usually makes any manual correction soon after that.
+/// How long the cluster keeps checking whether an order was paid, counted from the order's
+/// creation. This is long enough because BTCPay monitors an invoice for only a day, and manual
+/// corrections usually follow soon after.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// Maximum number of open orders whose status is fetched from the billing server. Any further
 /// orders are polled only after others are paid or closed.
@@ -88,8 +90,8 @@ pub(super) fn update_status(
     let is_old =
         txn.now()?.saturating_sub(order.created_at_ms) > ORDER_TRACKING_PERIOD.as_millis() as u64;
     let status = match observed {
-        // A paid order stays paid even if the billing server has lost the order's invoice, which
-        // makes the order look open.
+        // Keep a paid order paid. The order can look open again if the billing server has lost its
+        // invoice.
         OrderStatus::Open if order.status == OrderStatus::Paid => OrderStatus::Paid,
         OrderStatus::Open if is_old => OrderStatus::Closed,
         observed => observed,
@@ -102,8 +104,8 @@ pub(super) fn update_status(
     if let Some(notification) = notification {
         txn.send_to_entity(&account_entity(&order.account), &notification);
     }
-    // Keep the order in the list of open orders while the customer may still pay late or ask for a
-    // refund.
+    // Decide whether the cluster keeps polling the billing server for this order. Polling continues
+    // while the customer may still pay late or ask for a refund.
     let is_listed = match status {
         OrderStatus::Open | OrderStatus::NeedsReview => true,
         OrderStatus::Closed => !is_old,

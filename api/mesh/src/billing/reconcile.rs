@@ -48,13 +48,18 @@ impl OrderReconciler {
             }
         }
         if let Some(code) = last_error {
-            tracing::warn!(failed, code = code.as_str(), "failed to reconcile orders, will retry");
+            tracing::warn!(
+                failed,
+                code = code.as_str(),
+                "failed to check open orders for payments, will retry"
+            );
         }
         Ok(self.needs_review.len())
     }
 
-    /// Starts a round of polling the billing server. Takes the sorted ids of the open orders, and
-    /// rotates them so that polling continues after the order that was polled last.
+    /// Starts a round of asking the billing server for the status of open orders. `ids` must be
+    /// sorted. Returns the ids in polling order, starting after the order at which the previous
+    /// round stopped.
     fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
         self.consecutive_failures = 0;
         self.needs_review.retain(|id| ids.binary_search(id).is_ok());
@@ -63,9 +68,9 @@ impl OrderReconciler {
         ids
     }
 
-    /// Records the result of polling one order. `status` is `None` if the request failed. Returns
-    /// `false` if too many requests in a row have failed, so that no more orders are polled in this
-    /// round.
+    /// Records the status that the billing server reported for one order. `status` is `None` if the
+    /// request failed. Returns `false` if too many requests in a row have failed. The caller then
+    /// skips the remaining orders until the next round.
     fn record(&mut self, id: String, status: Option<OrderStatus>) -> bool {
         self.consecutive_failures =
             if status.is_some() { 0 } else { self.consecutive_failures + 1 };

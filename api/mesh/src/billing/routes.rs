@@ -97,8 +97,8 @@ impl BillingService {
             "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
             "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
             "month_ends": usage.period_end_ms() / 1000,
-            // Suspended plans resume from last to first. Reverse the list, so that the response
-            // starts with the plan that resumes next.
+            // The last plan in the stored list of suspended plans resumes first. Reverse the list,
+            // so that the response starts with the plan that resumes next.
             "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
             "webhooks_off": disabled_webhooks,
             "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
@@ -121,7 +121,7 @@ impl BillingService {
             return Err(invalid_field(
                 "plan",
                 "unknown_value",
-                "must be one of the plans that have a price",
+                "must be the name of a plan that has a price",
             ));
         };
         let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));

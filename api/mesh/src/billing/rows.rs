@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::plans::Amount;
 
-/// Type id of the entities that each store one order for a plan. The key of such an entity is the
-/// order id, which is 32 hexadecimal digits that cannot be guessed.
+/// Type id of order entities. Each such entity (a group of replicated rows) stores one order for a
+/// plan. Its key is the order id, which consists of 32 hexadecimal digits and cannot be guessed.
 pub(crate) const ORDER_KIND: EntityKind = EntityKind(25);
 /// Type id of the one entity that lists the open orders. The cluster regularly asks the billing
 /// server for the status of these orders.
@@ -55,8 +55,8 @@ pub(crate) struct OrderRow {
 }
 impl Row for OrderRow {}
 
-/// A message from an order to the list of orders whose payment status is polled. `true` adds the
-/// order to the list, and `false` removes it.
+/// An internal message that updates the list of open orders, whose payment status the cluster
+/// polls. An order sends `true` to add itself to the list, and `false` to remove itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
 impl Row for IsOpen {}

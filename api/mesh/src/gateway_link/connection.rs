@@ -106,7 +106,8 @@ impl GatewayLink for ConnectedGateway {
             loop {
                 if job_watch.is_stale {
                     // Put the future of `reload_schedule` on the heap, so that it uses memory only
-                    // while it runs and not in every idle connection.
+                    // while it runs. Without the box, every idle connection would reserve space for
+                    // this future.
                     match Box::pin(self.reload_schedule()).await {
                         Ok(()) => job_watch.is_stale = false,
                         Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,

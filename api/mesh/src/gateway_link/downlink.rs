@@ -40,8 +40,11 @@ const ACK_BYTES: usize = 13;
 /// estimate the transmit time of a plaintext message.
 const TEXT_OVERHEAD_BYTES: usize = 20;
 
-/// What a packet for a gateway contains: a queued message (`Job`), a sender's name and public key
-/// (`Announcement`), or an acknowledgment for a radio (`Ack`).
+/// The content of a packet that the relay asks a gateway to transmit:
+///
+/// - `Job`: a queued message.
+/// - `Announcement`: a sender's name and public key.
+/// - `Ack`: an acknowledgment of a radio's packet.
 pub(super) enum DownlinkKind {
     Job(Bytes),
     Announcement(u32),
@@ -60,8 +63,8 @@ pub(super) enum SchedulerAction {
 pub(super) struct DownlinkScheduler {
     schedule: TransmitSchedule,
     filters: TopicFilters,
-    /// Row keys of the queued messages that were passed to the gateway and are not yet recorded as
-    /// transmitted.
+    /// Row keys of the messages that are in progress at the gateway. Each message was passed to the
+    /// gateway, but the cluster has not yet recorded it as transmitted.
     dispatched_jobs: BTreeSet<Bytes>,
     acks: VecDeque<Envelope>,
     /// The name and public key of the relay's own mesh node, if the gateway still has to broadcast
@@ -113,8 +116,8 @@ impl DownlinkScheduler {
         self.in_flight.values().filter_map(number).collect()
     }
 
-    /// Returns `true` if the name and public key of the relay's own mesh node are waiting to be
-    /// broadcast by this gateway.
+    /// Returns `true` if this gateway still has to broadcast the name and public key of the relay's
+    /// own mesh node.
     pub(super) fn has_service_announcement(&self) -> bool {
         self.service_sender.is_some()
     }
@@ -138,9 +141,11 @@ impl DownlinkScheduler {
         self.in_flight.remove(&id)
     }
 
-    /// Marks a queued message as no longer in progress at the gateway. If `is_recorded` is `false`,
-    /// the cluster failed to store the transmission, so the message is sent again. Radios recognize
-    /// the duplicate by its packet id.
+    /// Records that the gateway has finished with the queued message `key`.
+    ///
+    /// `is_recorded` says whether the cluster stored that the message was transmitted. If it is
+    /// `false`, the message stays queued and is sent again. That is harmless, because radios
+    /// recognize the duplicate by its packet id.
     pub(super) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
         self.dispatched_jobs.remove(key);
         if is_recorded {
@@ -162,8 +167,9 @@ impl DownlinkScheduler {
         let model = AirtimeModel::new(self.filters.root(), channel.name());
         let airtime_log = &self.schedule.airtime_log;
         let available_at_ms = airtime_log.available_at_ms(now_ms, model.budget);
-        // The airtime budget is half of the legal limit on transmit time. Acknowledgments may use
-        // the full legal limit, because a delayed acknowledgment is useless.
+        // Messages may use only `model.budget`, which is half of the legal limit on transmit time.
+        // Acknowledgments may use the full legal limit, because a delayed acknowledgment is
+        // useless.
         let is_over_duty_cycle = airtime_log.available_at_ms(now_ms, 2 * model.budget).is_some();
         if !accepts_encrypted || is_over_duty_cycle || self.schedule.is_paused {
             self.acks.clear();
@@ -188,8 +194,8 @@ impl DownlinkScheduler {
         };
         let mut airtime = model.time_on_air(packet.on_air_bytes);
         if let DownlinkKind::Job(_) = kind {
-            // Add the transmit time of one acknowledgment, because the gateway also forwards the
-            // acknowledgment of this message.
+            // Also count the transmit time of one acknowledgment, because the gateway will forward
+            // the recipient's acknowledgment of this message.
             airtime += model.time_on_air(ACK_BYTES);
         }
         histogram!(AIRTIME_SECONDS).record(airtime);
@@ -360,8 +366,8 @@ mod tests {
         for (filters, expected) in [
             (&["msh/2/e/#", "mesh/outbound/+"][..], &[ack, encrypted, text][..]),
             (&["msh/2/e/PKI/+", "msh/2/e/LongFast/+"], &[ack, encrypted]),
-            // This gateway does not subscribe to the primary channel, `LongFast`. It therefore
-            // receives only the plaintext message.
+            // This gateway does not subscribe to the primary channel `LongFast`, which encrypted
+            // messages require. The gateway therefore receives only the plaintext message.
             (&["msh/2/e/PKI/+", "msh/2/e/Other/+", "mesh/outbound/+"], &[text]),
             (&["mesh/outbound/+"], &[text]),
         ] {
@@ -394,8 +400,9 @@ mod tests {
         );
     }
 
-    /// The gateway may transmit for 180 s per hour, which is half of the legal limit in Europe.
-    /// Each 100-byte test packet and its acknowledgment use 1.5 s of that time.
+    /// Checks that a gateway with many queued messages transmits for at most 180 s per hour, which
+    /// is half of the legal limit in Europe. Each 100-byte test packet and its acknowledgment use
+    /// 1.5 s of that time.
     #[test]
     fn backlog_stays_within_hourly_airtime_budget() {
         let (mut world, entity, start) = (TestWorld::default(), gateway_entity(9), Instant::now());

@@ -73,8 +73,9 @@ impl GatewayAuthenticator {
         let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
         let stored_hash = self.cluster.read(&gateway_entity(number), read).await;
         let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
-        // Check the limit on failed logins again after the read. Many concurrent password guesses
-        // can pass the first check before any of them is counted.
+        // Check the limit on failed logins a second time, now that the password hash has been read.
+        // The first check is not enough, because many concurrent password guesses can pass it
+        // before any of them is counted.
         check_limit()?;
         // This comparison does not need constant time. It compares two hashes, so its duration
         // reveals nothing about the password.

@@ -1,12 +1,12 @@
 //! Rate limit for failed MQTT logins.
 //!
-//! Failures are counted per client address. With a shared limit per gateway, anyone could lock a
-//! gateway out by sending wrong passwords for it. A login from an address that is over the limit is
-//! rejected before the password is checked.
+//! Failures are counted per client address. A login from an address that is over the limit is
+//! rejected before the password is checked. Counting only per gateway would be unsafe, because
+//! anyone could then lock a gateway out by sending wrong passwords for it.
 //!
-//! There is one exception. A gateway that logs in from the same address as last time has an
-//! additional limit of its own. Another host behind the same NAT therefore cannot lock the gateway
-//! out by failing logins with other ids.
+//! There is one exception. If a gateway logs in from the address of its last successful login, it
+//! may also use a separate limit for that gateway. Another host behind the same NAT therefore
+//! cannot lock the gateway out by failing logins with other gateway ids.
 
 use std::collections::HashMap;
 

@@ -36,11 +36,11 @@ use crate::{
     service_node::ServiceNode,
 };
 
-/// How long a gateway's connection remembers that it received a packet from a radio. During this
-/// time, ordinary packets from that radio do not cause the reception to be stored again.
+/// Minimum time between two writes that record that this gateway received a packet from the same
+/// radio. Packets with the radio's name or position are always recorded.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of radios in the cache of radios from which one gateway recently received a
-/// packet.
+/// Maximum size of a gateway's cache of recent radios. The cache lists the radios from which the
+/// gateway recently received a packet.
 const MAX_RECENT_RADIOS: usize = 512;
 
 /// Cache of the mesh nodes from which the gateway recently received a packet. The cached identity
@@ -106,12 +106,13 @@ impl UplinkHandler {
         }
     }
 
-    /// Records whether the gateway can send web users' plaintext messages, with the gateway itself
-    /// as the sender.
+    /// Records whether the gateway supports plaintext mode. In this mode, the gateway sends web
+    /// users' unencrypted messages under its own identity.
     pub(super) fn set_supports_text(&self, supports_text: bool) {
         if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
-            // Each radio's stored data says whether this gateway supports plaintext. Clear the
-            // cache of recent radios, so that the next packet from each radio updates that data.
+            // The cluster stores with each radio whether this gateway supports plaintext, and that
+            // value has just changed. Clear the cache of recent radios, so that the next packet
+            // from each radio updates the stored value.
             self.recent_radios.clear();
         }
     }
@@ -133,7 +134,7 @@ impl UplinkHandler {
         if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
             return Ok(None);
         }
-        // If the packet is from the gateway itself, do not record plaintext support, because a
+        // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
         // gateway cannot send a plaintext message to itself.
         let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
         let is_node_update =
@@ -275,8 +276,8 @@ impl UplinkHandler {
         };
         let (to, packet_id) = (self.number, content.packet_id);
         self.on_uplink(Uplink { from, to, packet_id, wants_ack: false, rx, payload }).await?;
-        // Ignore the text if no web user's plaintext message has reached this radio through this
-        // gateway. In that case the text cannot be a reply.
+        // Ignore the text unless it can be a reply. It can be a reply only if this gateway has
+        // delivered a web user's plaintext message to the radio.
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
             return Ok(());
         };

@@ -56,9 +56,11 @@ impl AirtimeModel {
     }
 }
 
-/// Returns a region's airtime budget in thousandths of an hour. The budget is half of the legal
-/// duty cycle, because the radio also forwards mesh traffic. Unregulated regions get 25%, to leave
-/// room for other radios.
+/// Returns how long a gateway in `region` may transmit per hour, in thousandths of an hour.
+///
+/// The value is half of the region's legal limit, because the gateway also needs time to forward
+/// other radios' packets. In regions without a legal limit, the value is 25% of the hour, which
+/// leaves time for other radios.
 fn budget_permille(region: &str) -> Option<u64> {
     Some(match region {
         "EU_433" | "EU_868" | "EU_N_868" | "UA_433" | "TH" => 50,
@@ -102,9 +104,9 @@ impl AirtimeLog {
         Duration::from_millis(self.active_buckets(now_ms).map(|(_, ms)| ms).sum())
     }
 
-    /// Returns the recorded transmit time that still counts toward the hourly limit, with one item
-    /// per recording interval. Each item is (time at which it stops counting, transmit time), both
-    /// in milliseconds.
+    /// Returns the gateway's recent transmit time, with one item for each 5-minute interval that
+    /// still counts toward the hourly limit. Each item holds two values in milliseconds: the time
+    /// at which the interval stops counting, and the transmit time in the interval.
     fn active_buckets(&self, now_ms: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> {
         let buckets = self.0.iter().map(|(bucket, ms)| (bucket_expiry_ms(*bucket), u64::from(*ms)));
         buckets.filter(move |(expires_at_ms, _)| is_in_window(*expires_at_ms, now_ms))
@@ -127,9 +129,9 @@ fn bucket_expiry_ms(bucket: u64) -> u64 {
     (bucket + 1) * BUCKET_MS + HOUR_MS
 }
 
-/// Returns `true` if transmit time that expires at `expires_at_ms` still counts toward the hourly
-/// limit. Returns `false` if that time is too far in the future, which means that the clock was
-/// wrong when it was recorded.
+/// Returns `true` if a record of transmit time still counts toward the hourly limit.
+/// `expires_at_ms` is the time at which the record stops counting. An expiry too far in the future
+/// gives `false`, because the record was then written while the clock was wrong.
 fn is_in_window(expires_at_ms: u64, now_ms: u64) -> bool {
     time_until(expires_at_ms, now_ms, Duration::from_millis(BUCKET_MS + HOUR_MS)) > 0
 }

@@ -1,5 +1,8 @@
-//! Updates to a gateway's stored data: its queue of messages to transmit (jobs), the web users
-//! whose keys it has broadcast (announcements), and the radios in its range (neighbors).
+//! Updates the data that the cluster stores for a gateway:
+//!
+//! - Jobs: the queue of messages that the gateway has to transmit.
+//! - Announcements: the web users whose public keys the gateway has broadcast.
+//! - Neighbors: the radios in the gateway's range.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,9 +21,11 @@ use crate::model::{
     node_set::parse_hex_number,
 };
 
-/// Maximum number of messages queued at one gateway. Transmitting this many takes a few hours. The
-/// limit applies separately to encrypted and to plaintext messages, because a gateway may accept
-/// only one kind. A message that does not fit is later passed to another gateway.
+/// Maximum number of messages queued at one gateway. Transmitting a full queue takes a few hours.
+///
+/// The limit applies separately to encrypted messages and to plaintext messages, because some
+/// gateways accept only one of the two types. If the queue is full, the message is later passed to
+/// another gateway.
 const MAX_JOBS: usize = 300;
 /// Maximum number of queued messages that are loaded at once to decide what a gateway transmits
 /// next. The limit applies separately to encrypted and to plaintext messages.
@@ -34,9 +39,10 @@ const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// How long radios are assumed to remember a web user's name and public key after a gateway has
 /// broadcast them.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of web users who can send through one gateway in the same period. Each web user
-/// takes an entry in the node database of every radio. That database has only 80 to 250 entries,
-/// and most should remain available for real radios.
+/// Maximum number of web users who can send through one gateway within an hour.
+///
+/// The limit exists because every radio stores each of these users in its list of known mesh nodes.
+/// That list has only 80 to 250 entries, and most should remain available for real radios.
 pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
 /// How long a web user still counts toward a gateway's limit on senders after sending a message
 /// through that gateway.
@@ -53,8 +59,8 @@ pub(crate) struct TransmitSchedule {
     pub(crate) jobs: Vec<(Bytes, TransmitJob)>,
     /// Node numbers of the web users whose name and public key the gateway has already broadcast.
     pub(crate) announced: Vec<u32>,
-    /// Number of web users who count toward the gateway's limit on senders, because they sent
-    /// through it in the last hour.
+    /// Number of web users who sent a message through the gateway in the last hour.
+    /// `MAX_ACTIVE_SENDERS` limits this number.
     pub(crate) active_senders: usize,
     /// Hash of the password that is currently valid for the gateway's MQTT login, or `None` if it
     /// has no password.
@@ -66,12 +72,12 @@ pub(crate) struct TransmitSchedule {
 }
 
 impl TransmitSchedule {
-    /// Returns `true` if the gateway's limit on the number of senders allows this message. That is
-    /// the case if any of these is true:
+    /// Returns `true` if the gateway may transmit this message now. A gateway limits how many
+    /// different web users send through it per hour, so at least one of these conditions must hold:
     ///
     /// - The message is plaintext.
     /// - The gateway has already broadcast the sender's name and key.
-    /// - The gateway has fewer active senders than the limit.
+    /// - Fewer than `MAX_ACTIVE_SENDERS` web users have sent through the gateway in the last hour.
     pub(crate) fn can_transmit(&self, job: &TransmitJob) -> bool {
         let is_known = self.announced.contains(&job.sender.number);
         self.active_senders < MAX_ACTIVE_SENDERS || is_known || !job.content.is_encrypted
@@ -164,17 +170,17 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
     };
     if !schedule.is_paused {
         let LastSenderRow(last_sender) = txn.get(LastSenderRow::KEY)?.unwrap_or_default();
-        // Skip messages that must wait because the gateway has reached its limit on active senders.
-        // Otherwise those messages would block the messages behind them.
+        // Skip messages that must wait because too many different web users have recently sent
+        // through this gateway. Otherwise those messages would block the rest of the queue.
         let jobs = list_jobs(txn)?.into_iter().filter(|(_, job)| schedule.can_transmit(job));
         schedule.jobs = round_robin(jobs, last_sender);
     }
     Ok(schedule)
 }
 
-/// Orders queued messages so that their senders take turns, and returns the first few. Senders are
-/// ordered by node number, starting after `last_sender`. Without this, one user who sends to 100
-/// radios could occupy the gateway for hours.
+/// Sorts a gateway's queued messages so that their senders take turns, and returns the first few
+/// messages. The turns follow the senders' node numbers, starting after `last_sender`. Without
+/// turns, one user who sends to 100 radios could occupy the gateway for hours.
 fn round_robin(
     jobs: impl Iterator<Item = (Bytes, TransmitJob)>,
     last_sender: u32,
@@ -322,9 +328,9 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
     let mut queued = list_jobs(txn)?;
     queued.retain(|(_, candidate)| candidate.content.is_encrypted == job.content.is_encrypted);
     if queued.len() >= MAX_JOBS {
-        // The gateway's queue is full, so find the sender with the most queued messages. If that
-        // sender has at least 2 more than the new message's sender, remove that sender's newest
-        // message. Otherwise drop the new message.
+        // The gateway's queue is full, so one message must be dropped. Find the sender with the
+        // most queued messages. If that sender has at least 2 more queued messages than the sender
+        // of the new message, drop that sender's newest message. Otherwise drop the new message.
         let jobs_of_sender = |candidate: &TransmitJob| {
             let has_same_sender =
                 |(_, other): &&(_, TransmitJob)| other.sender.number == candidate.sender.number;

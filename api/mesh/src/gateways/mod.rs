@@ -1,5 +1,5 @@
-//! Gateways, which are radios connected to the Internet. Covers the messages that each gateway has
-//! to transmit and the radios in its range.
+//! Management of gateways, which are radios that are connected to the Internet. For each gateway,
+//! this module tracks the messages to transmit and the radios in range.
 
 pub(crate) mod airtime;
 pub(crate) mod jobs_and_neighbors;

@@ -17,8 +17,8 @@ use crate::{
     request::{NodeIdRequest, parse_node_id},
 };
 
-/// Random bytes in a gateway password: unguessable, yet within the radios' limit of 31 characters
-/// as hex.
+/// Number of random bytes in a gateway password. This many bytes cannot be guessed, and their
+/// hexadecimal form fits the radios' password limit of 31 characters.
 const PASSWORD_BYTES: usize = 12;
 
 #[derive(Deserialize)]

@@ -12,7 +12,8 @@ use crate::model::{
     node_set::parse_hex_number,
 };
 
-/// Maximum number of recent conversations listed. Older ones can still be fetched by node id.
+/// Maximum number of conversations in an account's list of recent conversations. A client can still
+/// fetch an older conversation by the radio's node id.
 const MAX_LISTED_CONVERSATIONS: usize = 100;
 
 /// Stored summary of the messages that an account has exchanged with one radio.

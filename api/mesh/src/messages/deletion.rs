@@ -30,8 +30,11 @@ pub(crate) enum DeleteOutcome {
     NotFound,
 }
 
-/// Deletes one batch of a deleted account's messages, and sets a timer for the next batch. Only
-/// messages whose latest change has a sequence number of at most `until_seq` are deleted.
+/// Deletes the next batch of messages of an account that was deleted. Sets a timer for the
+/// following batch.
+///
+/// A message is deleted only if the sequence number of its latest change is at most `until_seq`.
+/// Messages that were created after the account's deletion are therefore kept.
 pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
@@ -49,8 +52,9 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
         txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
     {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
-            // The deleted account's row was kept for its quota usage. Delete the row now, because
-            // the billing period has ended and the user has not set up the account again.
+            // The account is deleted, and its row was kept only to remember the quota usage. Delete
+            // the row now, because the billing period has ended and the user has not set up the
+            // account again.
             0 => txn.delete(""),
             remaining_ms => txn.set_timer(
                 "sweep",

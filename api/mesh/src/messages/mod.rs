@@ -1,7 +1,7 @@
 //! Messages between web users and radios.
 //!
-//! A message is a row of its account. The target radio's entity (see `nodes`) manages the delivery
-//! and reports state changes to the account.
+//! Each message is stored with the web user's account. The `nodes` module delivers the message to
+//! the target radio, and reports each change of the delivery state to the account.
 
 mod conversations;
 pub(crate) mod deletion;

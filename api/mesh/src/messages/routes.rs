@@ -37,8 +37,8 @@ const MAX_PACKETS_PER_MESSAGE: usize = 4;
 const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
 /// Maximum length of a client-supplied message id.
 const MAX_MESSAGE_ID_BYTES: usize = 64;
-/// Maximum time that a request to send a message waits to learn whether the message was queued for
-/// the radio or rejected.
+/// Maximum time that the send handler waits before it responds. The handler waits to learn whether
+/// the message was queued for the radio or rejected.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of messages in one bulk request.
 const MAX_BULK_MESSAGES: usize = 100;
@@ -84,7 +84,9 @@ impl MessageService {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.auth.authorize(ctx).await?;
-        let hint = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": [{\"packet_id\": …, \"payload\": …}]}.";
+        let hint = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": \
+             [{\"packet_id\": …, \"payload\": …}]}. Each `payload` is the encrypted message in \
+             Base64.";
         let body = ctx.json(hint).await?;
         let id = hex::encode(ctx.idempotency_key(&account_name, &self.cluster.entities)?.0);
         let request = self.parse_send_request(&account_name, id, body)?;
@@ -154,9 +156,10 @@ impl MessageService {
 
     /// Submits messages for delivery. A message whose id is already stored is not sent again.
     ///
-    /// The idempotency key of the transaction includes a hash of the request body. A stored
-    /// rejection is therefore returned again only for an identical body. If a client reuses its key
-    /// with a different body, the conflict is detected through the message ids.
+    /// The cluster stores a rejection under the transaction's idempotency key, and returns the same
+    /// rejection for a retry. That key includes a hash of the request body, so only an identical
+    /// request counts as a retry. If a client reuses its own idempotency key with a different body,
+    /// the message ids reveal the conflict.
     async fn submit_messages(
         &self,
         account_name: &str,
@@ -241,8 +244,8 @@ impl MessageService {
         Ok(SendRequest { id, to, contents, hops })
     }
 
-    /// Validates a plaintext message. It is filtered because it is transmitted under the gateway
-    /// owner's identity.
+    /// Validates a plaintext message and checks it for blocked words. The check is needed because
+    /// radios see the gateway's owner as the sender of the message.
     fn validate_text(&self, text: &str) -> Result<(), Problem> {
         // A line break could be used to fake a message from another sender.
         if text.trim().is_empty() || text.contains(char::is_control) {
@@ -328,8 +331,8 @@ fn decode_packets(packets: Vec<EncryptedPacket>) -> Result<Vec<PacketContent>, P
     });
     contents.collect::<Option<Vec<_>>>().ok_or_else(|| {
         let detail =
-            "must contain packets with a nonzero id and a Base64 payload that encrypts at most \
-             200 bytes of text";
+            "each packet must have a nonzero `packet_id` and a Base64 `payload`; the encrypted \
+             text must be at most 200 bytes long";
         invalid_field("sealed", "invalid", detail)
     })
 }

@@ -31,8 +31,8 @@ const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// from sending.
 const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
 
-/// Rate limit for messages from radios: on average, one gateway may deliver one message to an
-/// account per interval. `INBOUND_BURST_TOLERANCE` allows short bursts above this rate.
+/// Rate limit for messages from radios to one account. On average, each gateway may deliver one
+/// message per this interval. `INBOUND_BURST_TOLERANCE` allows short bursts above that rate.
 const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
 const INBOUND_BURST_TOLERANCE: u64 = 30;
 /// Minimum time between two push notifications to an account's browser. Messages that arrive sooner
@@ -49,8 +49,9 @@ pub(crate) struct SendRequest {
     pub(crate) id: String,
     /// Node number of the target radio.
     pub(crate) to: u32,
-    /// Alternative packets that each contain the whole message. The next packet is sent only if the
-    /// radio cannot decrypt the previous one.
+    /// Alternative packets for the message. Each packet contains the whole message under a
+    /// different packet id. The packets are tried in order, and the next packet is sent only if the
+    /// radio cannot decrypt the previous packet.
     pub(crate) contents: Vec<PacketContent>,
     /// Hop limit of the message: the maximum number of times that radios may forward it.
     pub(crate) hops: u8,
@@ -93,8 +94,8 @@ pub(crate) enum SendError {
 }
 
 /// Stores an account's outgoing messages and starts their delivery. If one message is rejected, all
-/// are rejected. A message that is already stored is not sent again. For the rate limit, the whole
-/// call counts as one message.
+/// are rejected. A message that is already stored is not sent again. All messages of one call
+/// together count as a single message toward the account's rate limit.
 pub(crate) fn send(
     txn: &mut Transaction<'_>,
     (account_name, plans): (&str, &PlanCatalog),
@@ -145,15 +146,16 @@ pub(crate) fn send(
             None => None,
         });
     }
-    // Do not reject the request after this point. `send_idempotent` commits the transaction even
-    // for a rejection, so the messages written below would be stored.
+    // Do not add checks that reject the request below this line. `send_idempotent` commits the
+    // transaction even after a rejection, so the messages of a rejected request would be stored.
     for (index, (request, period)) in new_requests.into_iter().zip(periods).enumerate() {
         request_delivery(txn, &mut account, (account_name, &node), request);
         let row = MessageRow {
             history: vec![(MessageState::Pending, txn.wall_clock()?)],
             charged_period: period,
-            // All messages of this call together count once toward the rate limit. Mark only the
-            // first message, so that failures refund the rate limit at most once.
+            // All messages of this call together count as one toward the rate limit. Mark only the
+            // first message as counted, so that the account gets at most one refund of the rate
+            // limit if several messages fail.
             used_rate_limit: index == 0,
             ..MessageRow::new(request.to, request.contents[0].clone())
         };
@@ -182,8 +184,9 @@ pub(crate) fn send_idempotent(
 /// Applies a rate limit of one event per `interval`, using the generic cell rate algorithm (GCRA).
 /// A burst may contain `tolerance` additional events.
 ///
-/// If the event is allowed, returns the new value to store as `due_ms`. Otherwise returns the time
-/// to wait as the error. Both values are in milliseconds.
+/// `due_ms` is the state of the limiter: the time at which a full burst is allowed again. If the
+/// event is allowed, returns the new state, which the caller must store. Otherwise returns an error
+/// with the time to wait. All times are in milliseconds.
 fn check_rate_limit(
     due_ms: u64,
     now: u64,
@@ -268,7 +271,8 @@ pub(crate) fn receive(
         existing = txn.get::<MessageRow>(message_key(&id))?;
     }
     if existing.is_some() {
-        // The radio resent the message because the acknowledgment was lost.
+        // This message is already stored, so the radio probably did not receive the acknowledgment.
+        // Acknowledge the message again without storing a second copy.
         txn.put("", &account);
         return Ok(ReceiveOutcome { ack_id, should_push: false });
     }
@@ -435,10 +439,11 @@ fn update_message(
     Ok(())
 }
 
-/// Gives back to the account the share of the rate limit and of the quota that a failed message
-/// used, if the message failed early enough.
+/// Refunds a failed message to its account. The rate limit is refunded if the message was never
+/// queued at a gateway. The monthly quota is refunded if the message was never transmitted.
 fn refund(account: &mut AccountRow, row: &mut MessageRow) {
-    // Refund the rate limit only if the message failed before it was queued at a gateway.
+    // If the message failed before it was queued at a gateway, stop counting it toward the
+    // account's rate limit.
     if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
         account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }

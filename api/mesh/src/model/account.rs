@@ -32,12 +32,13 @@ pub(crate) struct AccountRow {
     /// The last allocated packet id. Ids must not repeat, because the id and node number form the
     /// encryption nonce.
     pub(crate) last_packet_id: u32,
-    /// State of the rate limiter for sending messages: the time at which the account can send a
-    /// full burst again, in milliseconds since the Unix epoch. The GCRA algorithm calls this the
-    /// theoretical arrival time.
+    /// State of the rate limiter for the account's outgoing messages. The value is the time at
+    /// which the account can send a full burst again, in milliseconds since the Unix epoch. The
+    /// generic cell rate algorithm (GCRA) calls this the theoretical arrival time.
     pub(crate) send_due_ms: u64,
-    /// A counter that increases each time one of the account's messages is added or changes.
-    /// Clients use its values to poll for changes.
+    /// Sequence number of the latest change to the account's messages. It increases each time a
+    /// message is added or updated. Clients poll for the changes that follow a given sequence
+    /// number.
     pub(crate) last_change_seq: u64,
     /// Number of stored messages.
     pub(crate) message_count: u32,
@@ -48,8 +49,8 @@ pub(crate) struct AccountRow {
     /// Plans that were paused because the account switched to another plan. When the current plan
     /// expires, the last plan in this list continues.
     pub(crate) suspended_grants: Vec<SuspendedGrant>,
-    /// For each paid order, the part of a plan's duration that the order paid for. Used to remove
-    /// that time if the payment is reversed.
+    /// Records which part of a plan's duration each paid order bought. If a payment is reversed,
+    /// that part is removed from the plan.
     pub(crate) paid_periods: Vec<PaidPeriod>,
     /// Plans that other accounts share with this account, with each owner's name.
     pub(crate) shared_grants: Vec<(String, PlanGrant)>,
@@ -109,8 +110,8 @@ pub(crate) enum AccountMessage {
     /// reason for a failure, and the gateway that reported the change.
     #[serde(rename = "Is")]
     StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
-    /// The outgoing message with this id is delayed because no gateway has accepted it (`true`), or
-    /// is no longer delayed (`false`).
+    /// Reports whether the outgoing message with this id is delayed. `true` means that no gateway
+    /// has accepted the message in time. `false` means that the delay has ended.
     #[serde(rename = "IsLate")]
     DelayChanged(String, bool),
     /// The message with this id has been stored for the maximum time and must be deleted.
@@ -128,19 +129,21 @@ pub(crate) enum AccountMessage {
     /// removed from the plan.
     #[serde(rename = "Unpaid")]
     OrderReversed,
-    /// A timer for the end of the account's current plan has fired. If that plan has expired, the
-    /// most recently paused plan continues.
+    /// Resumes the account's most recently paused plan if the current plan has expired. A timer
+    /// sends this message at the end of the current plan.
     #[serde(rename = "GoOn")]
     ResumePlan,
-    /// The gateway with this number has delivered no message to the account for a while. The row
-    /// that stores its rate limit state is no longer needed and can be deleted.
+    /// Deletes the rate limiter state that the account keeps for the gateway with this node number.
+    /// A timer sends this message after the gateway has delivered nothing to the account for a
+    /// while.
     #[serde(rename = "Idle")]
     ExpireInboundRate(u32),
-    /// The named account shared its plan with this account, or stopped sharing it.
+    /// Another account started or stopped sharing its plan with this account. Holds the name of the
+    /// other account and the plan, which is `None` if sharing stopped.
     #[serde(rename = "Shared")]
     PlanShared(String, Option<PlanGrant>),
-    /// Deletes the next batch of a deleted account's messages. Holds the highest sequence number to
-    /// delete.
+    /// Deletes the next batch of messages of an account that was deleted. Holds a sequence number.
+    /// Messages that changed after that sequence number are kept.
     #[serde(rename = "Sweep")]
     SweepMessages(u64),
     /// Deletes the next batch of messages in a conversation. Holds the radio's node number and a

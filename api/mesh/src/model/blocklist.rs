@@ -9,8 +9,8 @@ use super::node_set::NodeSet;
 
 /// The nodes that this account or radio has blocked.
 pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");
-/// The web users that a radio has blocked with an encrypted STOP command. A plaintext START command
-/// cannot unblock these users, because a gateway could forge such a command.
+/// The web users that a radio has blocked with an encrypted STOP command. Only an encrypted START
+/// command can unblock these users, because a gateway could forge a plaintext command.
 pub(crate) const AUTHENTICATED_BLOCKS: NodeSet = NodeSet("bs/");
 /// Wildcard node number with which a radio blocks all web users.
 pub(crate) const ALL_WEB_USERS: u32 = u32::MAX;

@@ -55,14 +55,14 @@ pub(crate) struct TransmitJob {
     pub(crate) content: PacketContent,
     /// Maximum number of radios that may forward the packet.
     pub(crate) hop_limit: u8,
-    /// Whether the gateway must broadcast the sender's name and public key again before this
-    /// message, because the radio may not have the key.
+    /// Whether the gateway must broadcast the sender's name and public key again before it
+    /// transmits this message. Set when the target radio may be missing that key.
     pub(crate) needs_announcement: bool,
 }
 impl Row for TransmitJob {}
 
-/// Node number of the web user whose message the gateway transmitted last. Used to let senders take
-/// turns.
+/// Node number of the web user whose message the gateway transmitted last. The gateway serves
+/// senders in turn, and uses this number to choose the next sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastSenderRow(pub(crate) u32);
 impl Row for LastSenderRow {}
@@ -78,9 +78,11 @@ impl LastSenderRow {
 pub(crate) struct JobKeyRow(pub(crate) String);
 impl Row for JobKeyRow {}
 
-/// Two times for one web user at a gateway, in milliseconds since the Unix epoch. The first is when
-/// the gateway last broadcast the user's name and key. The second is when it last transmitted a
-/// message from the user. Stored under `a/{node number}`.
+/// Records a gateway's recent activity for one web user. Stored under `a/{node number}`.
+///
+/// The first field is when the gateway last broadcast the user's name and key. The second is when
+/// the gateway last transmitted a message from the user. Both are in milliseconds since the Unix
+/// epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
 impl Row for AnnouncementRow {}
@@ -90,7 +92,8 @@ impl Row for AnnouncementRow {}
 pub(crate) struct NeighborRow {
     /// The names and public key that the radio broadcasts.
     pub(crate) user: NodeUser,
-    /// Time when the radio was last heard, in milliseconds since the Unix epoch.
+    /// Time at which the gateway last received the radio's name or position, in milliseconds since
+    /// the Unix epoch.
     pub(crate) last_heard_ms: u64,
     /// Number of other radios that forwarded this radio's packet on its way to the gateway.
     pub(crate) hops: u8,

@@ -31,7 +31,8 @@ pub(crate) struct QuotaUsage {
     /// Start of the billing period, in milliseconds since the Unix epoch. A sent message stores
     /// this value, so that a refund goes to the period that was charged.
     pub(crate) period_start_ms: u64,
-    /// Total time for which the plan was suspended during the period, in milliseconds.
+    /// Total time for which the account's plan was suspended during this billing period, in
+    /// milliseconds.
     pub(crate) suspended_ms: u64,
     /// Number of times that the plan was renewed during this billing period. Each renewal extends
     /// the period by one month and adds one month's quota.
@@ -40,9 +41,9 @@ pub(crate) struct QuotaUsage {
     pub(crate) sent: u32,
     /// Number of messages that the account received from radios in this billing period.
     pub(crate) received: u32,
-    /// Number of radios that the account added to its allowlist in this billing period. This count
-    /// is limited too. Otherwise a user could reach any number of radios by replacing entries in
-    /// the allowlist.
+    /// Number of radios that the account added to its allowlist in this billing period. The plan
+    /// limits this number as well as the size of the allowlist. Otherwise a user could reach any
+    /// number of radios by replacing entries in the allowlist.
     pub(crate) nodes_added: u32,
 }
 
@@ -99,7 +100,7 @@ pub(crate) struct PaidPeriod {
     pub(crate) order_id: String,
     /// Name of the plan that the order paid for.
     pub(crate) plan: String,
-    /// Start and end of the time that the order paid for, in milliseconds since the start of the
-    /// plan.
+    /// Start and end of the paid period. Both values are offsets from the start of the plan, in
+    /// milliseconds.
     pub(crate) period_ms: (u64, u64),
 }

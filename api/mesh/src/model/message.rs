@@ -201,9 +201,11 @@ impl MessageRow {
     }
 }
 
-/// State of the rate limiter for messages that one gateway delivers to an account. The value is the
-/// time at which a full burst is allowed again (the theoretical arrival time in GCRA), in
-/// milliseconds since the Unix epoch. Stored under `i/{gateway number}`.
+/// State of the rate limiter for messages that one gateway delivers to an account. Stored under
+/// `i/{gateway number}`.
+///
+/// The value is the time at which a full burst is allowed again, in milliseconds since the Unix
+/// epoch. The generic cell rate algorithm (GCRA) calls this the theoretical arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InboundRateRow(pub(crate) u64);
 impl Row for InboundRateRow {}

@@ -45,8 +45,9 @@ pub(crate) struct GatewaySighting {
     pub(crate) supports_text: bool,
 }
 
-/// The web user to whom a radio's plaintext replies are delivered. A reply is addressed to the
-/// gateway, so the relay must remember who wrote last.
+/// The web user who receives a radio's plaintext replies. The radio addresses such a reply to the
+/// gateway and not to a user. The relay therefore remembers which web user last sent a plaintext
+/// message to the radio.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplyTarget {
     /// The web user's account name.
@@ -114,8 +115,9 @@ pub(crate) struct DeliveryRequest {
     pub(crate) message_id: String,
     /// The node number, name and public key under which radios see the sender.
     pub(crate) sender: SenderInfo,
-    /// Alternative packets that each contain the whole message. The next packet is sent only if the
-    /// radio cannot decrypt the previous one.
+    /// Alternative packets for the message. Each packet contains the whole message under a
+    /// different packet id. The packets are tried in order, and the next packet is sent only if the
+    /// radio cannot decrypt the previous packet.
     pub(crate) contents: Vec<PacketContent>,
     /// Maximum number of radios that may forward the packet.
     pub(crate) hops: u8,
@@ -221,9 +223,9 @@ pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelive
     txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
-/// Returns the messages that are being delivered to the radio, filtered by sender. The sender's
-/// node number in hexadecimal must start with `sender_prefix`, so an empty prefix returns all
-/// messages.
+/// Returns the messages that are being delivered to the radio. Includes only senders whose node
+/// number, written in hexadecimal, starts with `sender_prefix`. An empty prefix returns the
+/// messages of all senders.
 pub(crate) fn list_deliveries(
     txn: &mut Transaction<'_>,
     sender_prefix: &str,

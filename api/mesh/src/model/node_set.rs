@@ -4,7 +4,8 @@
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-/// A row without data. Its existence means that the node number in its key belongs to a `NodeSet`.
+/// An empty row that marks a mesh node number as a member of a `NodeSet`. The node number is part
+/// of the row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow;
 impl Row for MemberRow {}

@@ -41,8 +41,9 @@ impl MqttPeer {
 }
 
 impl Login {
-    /// Returns the node number from the client id or user name. If both contain one, they must
-    /// match, so that one node's password cannot authenticate another.
+    /// Returns the gateway's node number, which is taken from the MQTT client id or user name.
+    /// Returns `None` if they contain different node numbers, so that one gateway's password cannot
+    /// authenticate another gateway.
     pub(crate) fn node_number(&self) -> Option<NodeNum> {
         match (find_node_id(&self.client_id), find_node_id(&self.username)) {
             (Some(from_client_id), Some(from_username)) if from_client_id != from_username => None,

@@ -1,7 +1,8 @@
-//! The MQTT endpoint for Meshtastic radios and their phone proxies.
+//! The MQTT server to which Meshtastic gateways connect, either directly or through a phone.
 //!
-//! A gateway logs in, publishes the packets that it hears and receives packets to transmit. This is
-//! not a broker: publishes are never forwarded to other clients.
+//! A gateway logs in, publishes the packets that it receives from other radios, and gets the
+//! packets that it must transmit. This server is not a broker: it never forwards a published
+//! message to other clients.
 //!
 //! - `codec`: one packet representation for MQTT 3.1.1 and 5.
 //! - `topics`: topic parsing and subscription filters.

@@ -96,8 +96,8 @@ pub(super) struct MqttSession {
     /// Received bytes that are not decoded yet.
     input: BytesMut,
     tasks: VecDeque<Task>,
-    /// Whether the first entry of `tasks` was returned to the caller as an event, and the caller
-    /// has not called `complete_event` yet.
+    /// Whether the caller is still handling an event. That event is the first entry of `tasks`. The
+    /// flag is cleared when the caller calls `complete_event`.
     is_processing: bool,
     in_flight: VecDeque<InFlightPublish>,
     last_packet_id: u16,
@@ -413,9 +413,11 @@ impl MqttSession {
             }
             in_flight.attempts += 1;
             in_flight.deadline = now + PUBACK_TIMEOUT;
-            // Resend the unacknowledged message, except in two cases. MQTT 5 forbids resending on
-            // the same connection. And if earlier output is not written yet, another copy would not
-            // help.
+            // Resend the unacknowledged message only if both conditions hold:
+            //
+            // - The client uses MQTT 3.1.1, because MQTT 5 forbids resending on the same
+            //   connection.
+            // - All earlier output is written, because otherwise a second copy would not help.
             if !self.codec.is_v5() && out.is_empty() {
                 let retransmit = Publish { dup: true, ..in_flight.publish.clone() };
                 self.codec.encode_publish(retransmit, out);

@@ -227,8 +227,8 @@ fn undeliverable_downlink_completes_immediately() {
     let downlink = Downlink { id: 7, topic, payload, needs_ack: true };
     node.session.send(downlink, &mut node.out, node.now);
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(7)]));
-    // A message that matches none of the gateway's subscriptions is also reported as acknowledged
-    // immediately.
+    // The next message matches none of the gateway's subscriptions, so it cannot be sent. The
+    // session must report it as acknowledged immediately.
     node.send_downlink(8, "PKI");
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(8)]));
 }

@@ -17,16 +17,16 @@ const MAX_FILTERS: usize = 32;
 const MAX_FILTER_BYTES: usize = 128;
 /// The part of an envelope topic between the root and the channel name.
 const ENVELOPE_INFIX: &str = "/2/e/";
-/// Messages are ignored if their topic contains one of these strings. Current or older radio
-/// firmware uses these topics for data that the relay does not need, such as JSON copies of packets
-/// and online status.
+/// Substrings that identify MQTT topics whose messages the relay ignores. Radios use these topics
+/// for data that the relay does not need, such as JSON copies of packets and online status. Some
+/// are used only by older firmware.
 const IGNORED_INFIXES: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
 const MAP_SUFFIX: &str = "/2/map/";
 /// Topic root of radios with factory settings and no region.
 const DEFAULT_ROOT: &str = "msh";
 
-/// An MQTT topic filter is accepted if its first level (the part before the first `/`) is one of
-/// these values. Other filters must contain `VERSION_INFIX`.
+/// Allowed values for the first level of an MQTT topic filter, which is the part before the first
+/// `/`. A filter that starts with another value is accepted only if it contains `VERSION_INFIX`.
 const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
 /// The protocol version in an MQTT topic. Every Meshtastic topic contains this string after its
 /// configurable prefix.
@@ -135,12 +135,13 @@ impl TopicFilters {
         })
     }
 
-    /// Returns `true` if the gateway can transmit encrypted messages. For that, it must subscribe
-    /// to the topic of encrypted messages and to the topic of `channel`. The channel is needed for
-    /// senders' public keys and for acknowledgments.
+    /// Returns `true` if the gateway's subscriptions let it transmit encrypted messages. The
+    /// gateway needs two topics. One carries the encrypted messages. The other is the topic of
+    /// `channel`, which carries the senders' public keys and the acknowledgments.
     pub(crate) fn accepts_encrypted(&self, channel: &str) -> bool {
-        // Test with a topic whose last level, the sender's id, is `+`. Only a filter with a
-        // wildcard for the sender matches such a topic.
+        // The gateway must accept packets from every sender. To check this, use a test topic with
+        // `+` in place of the sender's id. Only a filter with a wildcard for the sender matches
+        // that topic.
         let accepts =
             |channel| self.resolve_topic(&format!("{ENVELOPE_INFIX}{channel}/+")).is_some();
         accepts(PKI_CHANNEL) && accepts(channel)
@@ -169,9 +170,11 @@ impl TopicFilters {
         })
     }
 
-    /// Returns the topic to use for a message to this gateway, and the options of the matching
-    /// subscription. The topic's prefix is replaced with the prefix that the gateway uses, because
-    /// the phone app checks it. Returns `None` if no subscription matches.
+    /// Returns the MQTT topic on which to send a message to this gateway, and the options of the
+    /// matching subscription. Returns `None` if no subscription matches.
+    ///
+    /// The result is `topic` with its prefix replaced by the prefix that the gateway subscribed to.
+    /// This is needed because the Meshtastic phone app checks the prefix.
     pub(super) fn resolve_topic(&self, topic: &str) -> Option<(String, SubscriptionOptions)> {
         if topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
             return self.options_for(topic).map(|options| (topic.to_owned(), options));

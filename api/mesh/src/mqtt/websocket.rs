@@ -23,8 +23,8 @@ pub(crate) fn config() -> WebSocketConfig {
     }
 }
 
-/// Serves MQTT on a WebSocket. A password is always required, because the peer address may belong
-/// to a shared proxy.
+/// Runs an MQTT session over a WebSocket connection. The gateway always needs a password, even on a
+/// trusted network, because the peer may be a proxy that forwards any client.
 pub(crate) fn accept(
     registry: &Arc<SessionRegistry>,
     upgrade: UpgradeRequest<'_>,

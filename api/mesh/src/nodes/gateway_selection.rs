@@ -13,17 +13,20 @@ use crate::{
     packets::web_display_name,
 };
 
-/// Time to wait for a gateway before marking the message as delayed and trying another gateway.
+/// Time to wait for a gateway to accept a message for transmission. After this time, the message is
+/// marked as delayed and another gateway is tried.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(60);
-/// When gateways are ranked, those that received a packet from the radio within the same period of
-/// this length count as equally recent. A finer comparison would be meaningless, because a gateway
-/// records a reception only every 5 minutes.
+/// Step size for comparing how recently two gateways received a packet from a radio. Times within
+/// the same step count as equal when the gateways are ranked. A smaller step would be meaningless,
+/// because each gateway's time is updated only every 5 minutes.
 const RECENCY_BUCKET: Duration = Duration::from_secs(10 * 60);
 /// Step size for comparing signal-to-noise ratios. Smaller differences are normal variation between
 /// packets.
 const SNR_BUCKET_DB: f32 = 6.0;
 
-/// Ranks gateways by most recent sighting, then fewest hops, then best signal-to-noise ratio.
+/// Sorts the gateways in range of a radio, best first. A gateway ranks higher if it received a
+/// packet from the radio more recently. Ties are decided by fewer hops, and then by a better
+/// signal-to-noise ratio.
 fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     let latest_ms = sightings.iter().map(|sighting| sighting.at_ms).max().unwrap_or_default();
     let mut sightings = sightings.to_vec();
@@ -34,9 +37,10 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     sightings
 }
 
-/// Queues the message at the best gateway that does not have it in its queue yet. Each
-/// retransmission starts with a different gateway, because a gateway that can receive from a radio
-/// cannot always reach it.
+/// Queues the message at one more gateway: the best-ranked gateway that has not queued it yet.
+///
+/// Each retransmission starts with a different gateway. A gateway may receive a radio's packets
+/// even though the radio cannot receive the gateway's packets.
 pub(super) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
@@ -70,8 +74,9 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         sender,
         content: delivery.request.contents[delivery.packet_index].clone(),
         hop_limit: delivery.request.hops,
-        // Before every packet except the first, broadcast the sender's public key again. The
-        // previous packet may have failed because the radio did not have that key.
+        // If this is not the message's first packet, ask the gateway to broadcast the sender's
+        // public key again. The previous packet may have failed because the radio did not have that
+        // key.
         needs_announcement: delivery.packet_index > 0,
     };
     txn.send_to_entity(&gateway_entity(gateway), &GatewayMessage::Transmit(job));

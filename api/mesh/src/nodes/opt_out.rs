@@ -11,14 +11,15 @@ use crate::model::{
     node::{DeliveryPhase, NodeRow, list_deliveries},
 };
 
-/// Number of command packet ids remembered per radio to detect replays.
+/// Number of recent STOP and START commands whose packet ids are stored for each radio. The ids are
+/// used to detect a command that is replayed.
 const MAX_REMEMBERED_COMMANDS: usize = 32;
 
-/// Applies a STOP or START command from a radio to that radio's blocklist. A repeated packet id has
-/// no effect. Returns `false` if the radio now blocks all web users.
+/// Applies a STOP or START command from a radio to that radio's blocklist. Ignores the command if a
+/// recent command had the same packet id. Returns `false` if the radio now blocks all web users.
 ///
-/// `is_authenticated` means that the command was end-to-end encrypted, so no gateway can have
-/// forged it.
+/// `is_authenticated` must be `true` only if the command was end-to-end encrypted, which prevents a
+/// gateway from forging it.
 pub(crate) fn apply_command(
     txn: &mut Transaction<'_>,
     packet_id: u32,

@@ -33,8 +33,9 @@ const MAX_SENDS_PER_WINDOW: usize = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of messages to one radio whose delivery can be in progress at the same time.
 const MAX_PENDING_DELIVERIES: usize = 50;
-/// If this many messages are waiting for a radio, the relay stops replying to that radio's STOP and
-/// START commands. The commands may be forged, and the replies would then fill the radio's queue.
+/// Number of messages waiting for a radio at which the relay stops replying to that radio's STOP
+/// and START commands. Without this limit, an attacker could fill the radio's queue with replies by
+/// forging commands.
 const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
 /// Time after which an undelivered message expires.
 const DELIVERY_TTL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -49,11 +50,11 @@ const MAX_ATTEMPTS: u32 = 3;
 /// Maximum number of gateways that are stored as being in range of one radio. A message to the
 /// radio is tried only through these gateways.
 const MAX_GATEWAYS_PER_RADIO: usize = 4;
-/// Interval at which a waiting message is sent again to all gateways that were chosen for it. A
-/// gateway may have been offline, or may have dropped the message because its queue was full.
+/// Interval at which a waiting message is queued again at all of its gateways. This is needed
+/// because a gateway may have been offline, or may have dropped the message from a full queue.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Maximum time that a message waits for a gateway to transmit it again, after an earlier
-/// transmission was not acknowledged. Then the message fails.
+/// Maximum time to wait for a gateway to retransmit a message that the radio did not acknowledge.
+/// If no gateway retransmits the message within this time, the delivery fails.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a radio's data is kept after a gateway last received a packet from it. The list of web
 /// users that the radio has blocked is kept even after this time.
@@ -168,9 +169,9 @@ pub(crate) fn record_heard(
     node.heard_by.retain(|existing| existing.rx.gateway != rx.gateway);
     node.heard_by.insert(0, GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text });
     if node.heard_by.len() > MAX_GATEWAYS_PER_RADIO {
-        // The list is too long, so remove the gateway that received from the radio longest ago.
-        // Keep an entry in which the radio reported itself, because that entry shows that the radio
-        // is a gateway.
+        // Too many gateways are stored for this radio, so remove the gateway with the oldest
+        // reception time. If the radio is itself a gateway, keep its own entry, because that entry
+        // marks the radio as a gateway.
         let oldest = node
             .heard_by
             .iter()
@@ -265,9 +266,9 @@ pub(crate) fn on_routing_status(
         return Ok(());
     }
     delivery.last_gateway = None;
-    // An error for an encrypted packet comes from the radio, so it proves that the packet was
-    // transmitted. An error for a plaintext packet does not prove this, because it may only mean
-    // that the gateway's queue was full.
+    // Decide whether the error proves that the packet was transmitted. For an encrypted packet it
+    // does, because the error comes from the target radio. For a plaintext packet, the error may
+    // only mean that the gateway's queue was full.
     let was_transmitted = gateway.is_none() || delivery.transmitted_at_ms.is_some();
     if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
@@ -295,8 +296,8 @@ pub(crate) fn on_routing_status(
     Ok(())
 }
 
-/// Marks the last plaintext message that `gateway` sent to this radio as delivered, because the
-/// radio has replied. Used for gateways that send no delivery reports.
+/// Treats a radio's reply as an acknowledgment, for gateways that send no delivery reports. The
+/// last plaintext message that `gateway` sent to this radio is marked as delivered.
 pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Result<(), TxnError> {
     let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
     let is_plaintext_via_gateway = |delivery: &PendingDelivery| {
@@ -429,8 +430,8 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     let since_transmit =
         delivery.transmitted_at_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
     match delivery.phase {
-        // The message was transmitted before, but no gateway has accepted it for another attempt in
-        // time. The message fails.
+        // The message needs a retransmission, but no gateway has accepted it within
+        // `RETRANSMIT_TIMEOUT`. Report the delivery as failed.
         DeliveryPhase::Queued
             if since_transmit
                 .is_some_and(|since_transmit| since_transmit >= RETRANSMIT_TIMEOUT) =>
@@ -647,8 +648,9 @@ mod tests {
             radio.get::<NodeRow>("").unwrap().unwrap().user.unwrap().long_name
         };
         assert_eq!(name_after(&[9, 1, 2, 3, 4, 5, 6]), "B");
-        // If the radio is not a gateway, a report without a name erases the stored name. Such a
-        // report means that the radio no longer wants to be listed publicly.
+        // For a radio that is not a gateway, an announcement without a name must erase the stored
+        // name. The missing name means that the radio's owner no longer wants it to be listed
+        // publicly.
         assert_eq!(name_after(&[8, 1]), "");
     }
 

@@ -10,13 +10,16 @@ use crate::model::{
     node::{NodeRow, ReplyTarget},
 };
 
-/// How long after a web user's plaintext message reached a radio the radio's plaintext replies are
-/// delivered to that user.
+/// Time during which a radio's plaintext replies are delivered to a web user. The time starts when
+/// that user's plaintext message reaches the radio.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the web user whose plaintext message last reached this radio, if that message went
-/// through `gateway`. Also returns whether a reply should be delivered to the user. That value is
-/// `false` if `REPLY_WINDOW` has passed or if the radio has blocked the user.
+/// Returns the web user who should receive this radio's plaintext reply through `gateway`. This is
+/// the user whose plaintext message last reached the radio. Returns `None` if that message used
+/// another gateway.
+///
+/// The second value says whether the reply may be delivered. It is `false` if `REPLY_WINDOW` has
+/// passed or if the radio has blocked the user.
 pub(crate) fn find_reply_target(
     txn: &mut Transaction<'_>,
     gateway: u32,

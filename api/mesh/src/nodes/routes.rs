@@ -50,7 +50,8 @@ impl NodeService {
         Self { cluster, auth, node_list_cache: Mutex::new(None) }
     }
 
-    /// Handles `GET nodes`: lists the public radios that gateways hear.
+    /// Handles `GET nodes`: lists the radios that are in range of a gateway and have agreed to be
+    /// listed publicly.
     pub(crate) async fn list_nodes(
         &self,
         ctx: &mut RequestContext,

@@ -44,16 +44,16 @@ pub(crate) fn grant_plan(
             (grant, QuotaUsage { extra_months: usage.extra_months + 1, ..usage })
         }
         None => {
-            // After a large jump of the system clock, `now` stays at the old date until the jump is
-            // confirmed. Count the plan's months from the latest possible date, so that confirming
-            // the jump does not shorten the plan.
+            // After a large jump of the system clock, `now` keeps the old date until the new date
+            // is confirmed. Compute the plan's end from the later of the two dates. Otherwise the
+            // plan would lose time when the new date is confirmed.
             let grant = PlanGrant { plan: plan.to_owned(), period_ms: (now, txn.latest_date()?) };
             (grant, QuotaUsage { period_start_ms: now, ..QuotaUsage::default() })
         }
     };
     let (from, until) = grant.period_ms;
-    // Forget the payments whose time on this plan has already ended. Reversing such a payment would
-    // have no time left to remove.
+    // Remove the payment records of this plan whose paid period has already ended. They are no
+    // longer needed, because reversing such a payment would not shorten the plan.
     account.paid_periods.retain(|entry| {
         entry.plan != plan || (now + 1..=until).contains(&(from + entry.period_ms.1))
     });
@@ -64,7 +64,8 @@ pub(crate) fn grant_plan(
     Ok(grant)
 }
 
-/// Grants the plan for a paid order and records the period, so that the payment can be reversed.
+/// Grants the plan that a paid order bought. Also records which period the order paid for, so that
+/// this period can be removed if the payment is reversed.
 pub(crate) fn apply_payment(
     txn: &mut Transaction<'_>,
     order_id: &str,
@@ -130,8 +131,8 @@ fn store_account(
     {
         let (grant, usage) = suspended.resume(now_ms);
         (account.grant, account.usage) = (Some(grant), usage);
-        // Stop sharing with other accounts, because they were members of the expired plan and not
-        // of the resumed plan.
+        // Remove all accounts that shared the expired plan. Their membership does not apply to the
+        // plan that has just resumed.
         members::propagate_grant(txn, None)?;
     }
     if let Some(current) = account.grant.as_ref().filter(|_| !account.suspended_grants.is_empty()) {
@@ -228,8 +229,8 @@ mod tests {
         assert_eq!(alice.current_status(), status("wanderer", 20, 0));
         alice.buy("wanderer", 2);
         assert_eq!(alice.current_status(), status("wanderer", 80, 50));
-        // Alice has now used the quota of the second month early. She must get no new quota until
-        // the third month starts.
+        // Alice uses the second month's quota during the first month. She must then get no new
+        // quota until the third month starts.
         alice.use_messages(50);
         alice.0.advance(49 * DAY);
         assert_eq!(alice.current_status(), status("wanderer", 31, 0));
@@ -295,8 +296,8 @@ mod tests {
             "a second reversal should change nothing"
         );
         assert_eq!(days_after_reversal("third"), None);
-        // Alice's paid plan expires, and the same plan is then granted to her again. Reversing the
-        // old payment must not shorten the new plan.
+        // Alice's paid plan expires, and she is then granted the same plan without a payment.
+        // Reversing the payment for the expired plan must not shorten the new plan.
         alice.buy("wanderer", 3);
         alice.0.advance(100 * DAY);
         alice.0.transact(&account_entity("alice"), |txn| grant_plan(txn, "wanderer", 1)).unwrap();

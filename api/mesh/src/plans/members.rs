@@ -1,5 +1,5 @@
-//! Plans that an organization shares with its members. Each member gets the full quota, counted
-//! separately.
+//! Plans that an organization shares with other accounts (its members). Each member gets the plan's
+//! full quota, and each member's usage is counted separately.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -17,9 +17,9 @@ const MEMBER_KEY_RANGE: [&str; 2] = ["g/", "g0"];
 /// renewing the plan notifies all these accounts in one transaction.
 pub(crate) const MAX_MEMBERS: u32 = 200;
 
-/// A stored entry for one account with which the owner shares a plan. The row key contains that
-/// account's name. The value is the text that the owner entered to add the account, such as a node
-/// id.
+/// The stored record of one member, which is an account that uses another account's plan. The row
+/// key contains the member's account name. The value is the text that the plan's owner entered to
+/// add the member, such as a node id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow(String);
 impl Row for MemberRow {}
@@ -61,9 +61,9 @@ pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnErr
     Ok(())
 }
 
-/// Sends the updated plan `renewed` to all accounts that share this account's plan (its members).
-/// If `renewed` is `None`, removes all members, because a membership ends when the owner changes to
-/// another plan.
+/// Updates the members, which are the accounts that share this account's plan. If the plan was
+/// renewed, sends each member the plan `renewed`. If `renewed` is `None`, removes all members,
+/// because memberships end when the owner changes to another plan.
 pub(super) fn propagate_grant(
     txn: &mut Transaction<'_>,
     renewed: Option<&PlanGrant>,

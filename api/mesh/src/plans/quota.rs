@@ -42,8 +42,8 @@ pub(crate) enum QuotaError {
 /// Returns how much of its quota the account has used in the current billing period. A billing
 /// period that has started continues until its end, even if the account's plan changes.
 pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
-    // `time_until` returns 0 if the stored billing period starts in the future. Such a period was
-    // stored while the cluster's date was wrong, so it is treated as expired.
+    // The stored billing period can start in the future if it was stored while the cluster's date
+    // was wrong. `time_until` returns 0 for such a period, so the period is treated as expired.
     let length =
         Duration::from_millis(account.usage.period_end_ms() - account.usage.period_start_ms);
     if time_until(account.usage.period_end_ms(), now_ms, length) > 0 {
@@ -80,9 +80,9 @@ pub(crate) fn charge_outbound(
     Ok(Ok(usage.period_start_ms))
 }
 
-/// Gives one message back to the quota of the billing period that starts at `period_start_ms`. This
-/// also works for the period of a suspended plan. Does nothing if a newer period has replaced that
-/// period.
+/// Refunds one message to the billing period that starts at `period_start_ms`. The period may
+/// belong to the account's current plan or to a suspended plan. Does nothing if a newer billing
+/// period has already replaced it.
 pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
     let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
     let mut periods = std::iter::once(&mut account.usage).chain(suspended);
@@ -138,8 +138,9 @@ pub(crate) fn set_shared_grant(
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let index = account.shared_grants.iter().position(|(index, _)| *index == owner);
     match (grant, index) {
-        // Keep the plan's position in the list. The first valid shared plan applies, so moving this
-        // plan to the end would give priority to a plan that was shared later.
+        // Update the shared plan in place, without moving it to the end of the list. The account
+        // uses the first valid plan in the list, so a move would give priority to a plan that was
+        // shared later.
         (Some(grant), Some(index)) => account.shared_grants[index].1 = grant,
         (Some(grant), None) if account.shared_grants.len() < MAX_SHARED_GRANTS => {
             account.shared_grants.push((owner, grant));
@@ -294,8 +295,9 @@ mod tests {
         // plan.
         world.transact(&club, |txn| grant_plan(txn, "free", 1)).unwrap();
         assert_eq!(member_plan(&mut world), None);
-        // Bob joins the plan "scouts", which then expires. The club's suspended plan "free" resumes
-        // and is renewed, but Bob must not become a member of it.
+        // Bob joins the club's plan "scouts", which then expires. The club's suspended plan "free"
+        // resumes and is renewed. Bob must not get the plan "free", because he was a member of
+        // "scouts" only.
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         assert!(add_member(&mut world, "bob"));
         world.advance(3 * BILLING_MONTH);

@@ -1,5 +1,5 @@
-//! Cluster-wide count of refunded messages. Accounts report to one entity, which the maintenance
-//! task reads for metrics.
+//! Counts the messages that were refunded to accounts' quotas in the whole cluster. Every account
+//! reports its refunds to one shared counter. A periodic task exports that counter as a metric.
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 /// Type id of the one entity that counts the refunded messages of all accounts.
 const REFUNDS_KIND: EntityKind = EntityKind(28);
 
-/// A number of refunded messages. An account sends this value to report new refunds. The
-/// cluster-wide counter stores its total in the same type.
+/// A number of messages that were refunded to quotas. This type has two uses: an account sends it
+/// to report new refunds, and the cluster stores the total of all refunds in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RefundCount(u64);
 impl Row for RefundCount {}

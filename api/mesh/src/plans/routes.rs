@@ -145,7 +145,7 @@ impl PlanService {
             let names: Vec<_> = self.plans.0.iter().map(|plan| plan.name.as_str()).collect();
             let detail = match names.as_slice() {
                 [] => "no plans are configured; add them to `mesh.plans`".to_owned(),
-                names => format!("must be one of {}", names.join(", ")),
+                names => format!("must be one of the configured plans: {}", names.join(", ")),
             };
             return Err(invalid_field("plan", "unknown_value", detail));
         }
@@ -176,8 +176,12 @@ impl PlanService {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let RefundRequest { account: account_name, messages } =
-            ctx.json("Send {\"account\": \"…\", \"messages\": 1}.").await?;
+        let RefundRequest { account: account_name, messages } = ctx
+            .json(
+                "Send {\"account\": \"…\", \"messages\": 1}, where `messages` is the number of \
+                 messages to refund.",
+            )
+            .await?;
         let account_name = self.accounts.resolve_account_or_subject(&account_name).await?;
         let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
         let (idempotency_key, deadline) =

@@ -1,7 +1,8 @@
-//! The relay's own mesh node, to which radio users send STOP and START commands.
+//! The service node: the relay's own mesh node. Radio users send it STOP and START commands to
+//! block and unblock web users.
 //!
-//! The service node has an ordinary account, but the cluster holds its key. Gateways announce it
-//! before the first web user.
+//! The service node has an ordinary account, but the cluster holds its private key. Each gateway
+//! broadcasts the service node's name and public key before it broadcasts those of any web user.
 
 mod command;
 
@@ -25,9 +26,11 @@ use crate::{
     nodes::{self, radio_delivery::ClaimError},
 };
 
-/// The service node's name on radios. It doubles as a usage hint.
+/// The name that radios show for the relay's own mesh node. The name also tells radio users how to
+/// block messages from web users.
 const SERVICE_NODE_NAME: &str = "STOP ends web messages";
-/// Maximum number of keys to try when looking for a free node number.
+/// Maximum number of keys to generate for the relay's own mesh node. The node number is derived
+/// from the key, so another key is tried if the number is already in use.
 const MAX_KEY_ATTEMPTS: u8 = 16;
 /// Number of packet ids that the relay needs to reply to a radio's command. One is for the
 /// broadcast of the relay's name and key, and 2 are for the encrypted reply.
@@ -177,8 +180,8 @@ impl ServiceNode {
             .copied())
     }
 
-    /// Executes a plaintext message to a gateway if it is exactly a STOP or START command. Returns
-    /// `false` for any other text.
+    /// Handles a plaintext message that a radio sent to a gateway. If the text is exactly a STOP or
+    /// START command, executes the command and returns `true`. Returns `false` for any other text.
     pub(crate) async fn on_plaintext_command(
         &self,
         from: u32,

@@ -64,9 +64,9 @@ impl WebhookDispatcher {
             }
         };
         loop {
-            // Wait until the list of webhooks changes. At startup, the wait ends as soon as the
-            // watch is active. The timeout ensures that this node renews its lease before the lease
-            // expires.
+            // Wait until the list of webhooks changes. In the first iteration, the wait ends as
+            // soon as the watch is active. The wait also ends after half of `LEASE_TTL`, so that
+            // this node renews its lease for delivering webhooks in time.
             let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
             match self.assigned_webhooks().await {
                 Ok(assigned) => {
@@ -133,8 +133,9 @@ impl WebhookDispatcher {
                         retry_and_disable::record_attempt(txn, id, seq_range, outcome)
                     };
                     if self.cluster.transact(&entity, record).await? {
-                        // This failure has disabled the webhook. Send a push notification, so that
-                        // the user opens the web page that shows the webhook's status.
+                        // The webhook was just disabled because of this failed delivery. Send the
+                        // user a push notification, so that the user opens the web page and sees
+                        // the webhook's status.
                         self.push.spawn_notification(account_name.to_owned());
                     }
                 }

@@ -151,16 +151,16 @@ pub(super) fn next_action(
     else {
         return Ok(WebhookAction::Idle);
     };
-    // The last argument is the longest plausible wait. It is twice the longest retry delay, because
-    // random jitter is added to each delay.
+    // `time_until` treats a wait longer than its last argument as a clock error and returns 0. Pass
+    // twice the longest retry delay, because random jitter can make a valid delay longer.
     Ok(match time_until(webhook.retry_at_ms, now, 2 * RETRY_BACKOFFS[RETRY_BACKOFFS.len() - 1]) {
         0 => WebhookAction::Deliver(webhook, message_id, Box::new(row)),
         wait => WebhookAction::Wait(Duration::from_millis(wait)),
     })
 }
 
-/// Records the outcome of sending a webhook the first message change after sequence number
-/// `cursor`. Returns `true` if the webhook is now disabled.
+/// Records the outcome of one attempt to deliver an event to a webhook. The event is the first
+/// message change after sequence number `cursor`. Returns `true` if the webhook is now disabled.
 pub(super) fn record_attempt(
     txn: &mut Transaction<'_>,
     id: &str,

@@ -38,9 +38,9 @@ impl Row for WebhookListUpdate {}
 pub(super) struct WebhookOwnerRow(pub(super) String);
 impl Row for WebhookOwnerRow {}
 
-/// Returns the id of the entity that stores which cluster node delivers webhooks (the lease). The
-/// lease is stored apart from the list of webhooks, so that renewing it does not wake the tasks
-/// that watch the list.
+/// Returns the id of the entity that stores the lease for delivering webhooks. The lease decides
+/// which cluster node does this work. It is not stored with the list of webhooks, because each
+/// renewal would then wake the tasks that watch the list.
 pub(super) fn webhook_lease_entity() -> EntityId {
     EntityId::new(WEBHOOK_LIST_KIND, "turn").expect("the constant is a valid entity key")
 }

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster};
 
-/// Returns the next text that the radio receives, with its sender. Sets `service_node` if the
-/// relay's service node announces itself first.
+/// Returns the next text that the radio receives, with its sender. If the radio first receives the
+/// name of the relay's own mesh node, stores that node's number in `service_node`.
 pub(crate) async fn next_text(
     radio: &mut RadioSimHandle,
     service_node: &mut Option<NodeNum>,

@@ -65,8 +65,8 @@ async fn websocket_gateway_requires_password_on_trusted_network() {
     let mut radio =
         heliograph_mesh_sim::start(RadioSimConfig::default(), &seed, vec![address.clone()])
             .unwrap();
-    // WebSocket logins need a password even on a trusted network, because a proxy there may forward
-    // any client.
+    // A login over WebSocket needs a password even on a trusted network, because a proxy in that
+    // network could forward connections from any client.
     assert_eq!(
         next_event(&mut radio).await,
         RadioSimEvent::Rejected(ConnectRejection::BadCredentials)

@@ -30,8 +30,8 @@ impl PacketBuilder {
 
     /// Builds an envelope for a payload that is already encrypted for the recipient.
     ///
-    /// Gateways drop envelopes that carry their own id. `gateway` must therefore not be a real
-    /// gateway, and is usually the sender's id.
+    /// Pass the sender's node number as `gateway`, or another number that belongs to no real
+    /// gateway. A gateway drops any envelope that contains its own id.
     pub fn pki_envelope(&self, payload: Bytes, gateway: NodeNum) -> Envelope {
         let packet = Packet { pki_encrypted: true, ..self.packet(payload) };
         envelope(packet, PKI_CHANNEL, gateway)

@@ -5,8 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 use heliograph_mesh_wire::stream::MqttProxyMessage;
 use tokio::time::Instant;
 
-/// Time before an unacknowledged envelope is written to disk, which bounds the loss in a power
-/// failure. A healthy relay acknowledges within 1 second.
+/// Time that an unacknowledged message stays only in memory before it is written to disk. A power
+/// failure therefore loses at most the messages of this period. Normally nothing is written,
+/// because a healthy relay acknowledges within 1 second.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed write to the backlog file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);

@@ -58,8 +58,9 @@ impl RingFile {
             ring.write(&recovered, recovered.first().map_or(0, |(seq, _)| *seq))?;
             fs::rename(&tmp_path, path)?;
         } else if recovered.is_empty() {
-            // Clear the file, because sequence numbers now restart at 0. Otherwise the file's old
-            // record of acknowledged sequence numbers would make new messages look acknowledged.
+            // Clear the backlog file, because sequence numbers now restart at 0. The file still
+            // records which old sequence numbers were acknowledged, so new messages with those
+            // numbers would look acknowledged.
             ring.clear()?;
         }
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());

@@ -27,8 +27,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Maximum time to wait for the radio's first frame. Allows for two configuration requests.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(45);
-/// Minimum interval between texts. The radio rejects a text sent within 2 seconds of the previous
-/// one, then drops the retry as a duplicate.
+/// Minimum time between two texts that the bridge passes to the radio. The radio rejects a text
+/// that arrives within 2 seconds of the previous text. A retry would not help, because the radio
+/// drops it as a duplicate.
 const MIN_TEXT_INTERVAL: Duration = Duration::from_millis(2_500);
 /// Maximum time to wait for the radio to report that it queued a text. The radio sends no status
 /// for duplicates.

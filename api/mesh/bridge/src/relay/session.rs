@@ -14,8 +14,9 @@ use zeroize::Zeroizing;
 
 /// Maximum size of an incoming MQTT packet. Relays send at most 1,024 bytes per packet to radios.
 const MAX_PACKET_BYTES: u32 = 16 * 1024;
-/// Maximum number of unacknowledged envelopes, equal to the number that a relay processes at once.
-/// Up to this many may be sent twice after a reconnect.
+/// Maximum number of messages that were sent to the relay and are not acknowledged yet. The value
+/// equals the number of messages that a relay processes at once. After a reconnect, all of these
+/// messages are sent again, so the relay may receive them twice.
 const MAX_IN_FLIGHT: usize = 16;
 /// Idle time before the bridge sends an MQTT ping. Short enough to keep NAT mappings alive.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -166,9 +167,11 @@ impl MqttSession {
         self.in_flight.push_back(InFlight { id, seq, sent_at: now });
     }
 
-    /// Publishes a message at QoS 0, so the relay does not acknowledge it. Used to report a
-    /// rejected text before the PUBACK for that text is sent. Such a report matters only on the
-    /// current connection.
+    /// Publishes a message at QoS 0, so the relay does not acknowledge it.
+    ///
+    /// The bridge uses this to report that the radio rejected a text, just before it sends the
+    /// PUBACK for that text. QoS 0 is enough, because the report matters only on the current
+    /// connection.
     pub(crate) fn publish_qos0(&mut self, message: MqttProxyMessage) {
         self.send_publish(None, message);
     }

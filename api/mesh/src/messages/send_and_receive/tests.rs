@@ -221,8 +221,8 @@ fn undecryptable_packet_is_retried_with_next_packet_id() {
     // again before it transmits the second packet.
     assert!(!mesh.is_alice_announced(9));
     assert_eq!(mesh.transmit(9), Some(6));
-    // A repeated error for packet 5 is ignored, because packet 6 has replaced it. The error for
-    // packet 6 makes the message fail.
+    // The relay has moved on to packet 6, so it must ignore a repeated error for packet 5. Packet 6
+    // is the message's last packet, so an error for it makes the message fail.
     mesh.report_status(5, 35);
     mesh.report_status(6, 35);
     let row = mesh.message("m");
@@ -439,8 +439,9 @@ fn bulk_send_is_all_or_nothing() {
         let plans = mesh.1.clone();
         mesh.0.transact(&account_entity("alice"), |txn| send(txn, ("alice", &plans), requests))
     };
-    // Send 100 messages to unknown radios in one request. Each message fails. The request counted
-    // once toward the rate limit, so it must be refunded only once.
+    // Send 100 messages to unknown radios in one request, so that every message fails. The request
+    // counted as one message toward the rate limit, so the failures must give back only one
+    // message.
     let all: Vec<_> = (0..100).map(|number| request(number, 1000 + number)).collect();
     send_all(&mut mesh, &all).unwrap();
     assert_eq!((mesh.state("m0"), mesh.state("m99")), (MessageState::Failed, MessageState::Failed));
@@ -517,8 +518,8 @@ fn gateway_serves_at_most_twenty_active_senders() {
             .unwrap();
     }
     assert_eq!(mesh.jobs(9), []);
-    // The gateway already has the maximum of 20 active senders. Alice's message waits until one of
-    // them has sent nothing for an hour.
+    // The maximum of 20 web users already send through this gateway. Alice's message must wait
+    // until one of these users has sent nothing for an hour.
     mesh.0.advance(3599 * SECOND);
     assert_eq!(mesh.jobs(9), []);
     mesh.0.advance(SECOND);
@@ -593,7 +594,8 @@ fn plaintext_uses_only_text_capable_gateways() {
     mesh.hear_radio_with(8, true);
     mesh.hear_radio_with(9, false);
     assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
-    // Resending an identical message is idempotent.
+    // Sending the same message again must succeed without queuing a second copy. Reusing its id for
+    // a different text must fail.
     assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
     assert_eq!(mesh.send_contents("n", text("n", "ho")), Err(SendError::DuplicateId));
     assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (0, 1));
