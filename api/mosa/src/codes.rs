@@ -30,8 +30,9 @@ heliograph_server::codes! {
     /// The message content exceeds the size limit.
     CONTENT_TOO_LARGE = 413 "content_too_large", "The content is too large", "Send the content as a file, or split it. See /api/v1/gateway/status for the size limit.";
     /// The gateway has no record of the message.
-    MESSAGE_UNKNOWN = 404 "message_unknown", "Message not found", "The message was never accepted, or its status has expired. The status is kept for \
-         `dedup_window_seconds` after the message leaves the mailbox.";
+    MESSAGE_UNKNOWN = 404 "message_unknown", "Message not found", "Either the gateway never accepted the message, or the message's status has expired. \
+         The gateway keeps the status for `dedup_window_seconds` after the message leaves the \
+         mailbox.";
     /// The last chunk of a file arrived while earlier chunks are still missing.
     CHUNKS_MISSING = 409 "chunks_missing", "Chunks of the file are missing", "This chunk was stored. Send the chunks listed in `missing` to complete the file.";
     /// The file already has the maximum number of recipients.
@@ -39,7 +40,8 @@ heliograph_server::codes! {
     /// The file has expired.
     FILE_GONE = 410 "file_expired", "The file has expired", "The file is no longer stored. Upload it again with a new message_id.";
     /// Every copy of a part of the file is lost.
-    FILE_LOST = 410 "file_lost", "The gateway has lost the file", "The gateway has lost the file. Ask the sender to send it again.";
+    FILE_LOST = 410 "file_lost", "The gateway has lost the file", "The gateway has lost every copy of a part of this file. Ask the sender to send the \
+         file again.";
     /// The requested byte range is outside the file.
     RANGE_NOT_THERE = 416 "range_not_satisfiable", "The requested range is outside the file", "Request a range that starts before the end of the file. The Content-Range header \
          contains the file size.";
@@ -52,12 +54,12 @@ heliograph_server::codes! {
     /// The client sent an `auth` frame on a connection that is already authenticated.
     ALREADY_AUTHENTICATED = 409 "already_authenticated", "The connection is already authenticated", "Open a new connection to use a different API key.";
     /// The frame's sender is a device that is not attached to the connection.
-    NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection", "Send {\"type\":\"attach\",\"token\":API_KEY} with the device's API key first, or omit \
-         `sender_id` to send as the connection's own device.";
+    NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection", "First send {\"type\":\"attach\",\"token\":API_KEY} with the API key of the device in \
+         `sender_id`. Or omit `sender_id` to send as the device that opened the connection.";
     /// The connection already has the maximum number of attached devices.
     ATTACHED_MAX = 409 "too_many_attached_devices", "Too many devices are attached to this connection", "Open another connection to attach more devices.";
     /// The frame's `type` field is missing or unknown.
     UNKNOWN_TYPE = 400 "unknown_type", "The frame type is unknown", "See the MOSA WebSocket reference for the supported frame types.";
     /// The frame type is part of the MOSA protocol, but this gateway does not implement it.
-    NOT_SUPPORTED = 501 "not_supported", "This gateway does not support the frame type", "Stop sending this frame type, or use a gateway that supports it.";
+    NOT_SUPPORTED = 501 "not_supported", "This gateway does not support this WebSocket frame type", "Stop sending this frame type, or use a gateway that supports it.";
 }

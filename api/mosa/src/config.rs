@@ -17,9 +17,9 @@ pub struct MosaConfig {
     pub request_timeout: Duration,
     /// Public `https://` URL of the cluster, shared by all nodes.
     pub public_url: Option<String>,
-    /// Host names in this node's TLS certificate. If no public URL is configured and a client
-    /// connects through one of these names, the authentication challenge for that client includes
-    /// the name.
+    /// Host names in this node's TLS certificate. They are used only if no public URL is
+    /// configured. When a client connects through one of these names, the node includes that host
+    /// name in the client's authentication challenge.
     pub hosts: Vec<String>,
     /// WebSocket URL of this node. The status endpoint reports it if no public URL is set. If
     /// neither is set, the URL is derived from the request.
@@ -65,19 +65,21 @@ pub struct SocketConfig {
     pub websocket: websocket::WebSocketConfig,
     /// Maximum time to wait for a client's `auth` frame.
     pub auth_timeout: Duration,
-    /// Time after authentication during which the client app may not be listening for messages yet.
+    /// Grace period that starts when a WebSocket connection is authenticated. During this period,
+    /// the client app may not be listening for messages yet.
     ///
-    /// A WebSocket Pong acknowledges only messages that the cluster accepted after this time.
-    /// Earlier messages stay in the mailbox, where the app can still fetch them over REST.
+    /// A WebSocket Pong therefore acknowledges only the messages that the cluster accepted after
+    /// the grace period. Earlier messages stay in the mailbox, where the app can still fetch them
+    /// over REST.
     pub pong_grace: Duration,
     /// Maximum number of messages and ephemeral frames that one connection may have in flight. At
     /// the limit, the node stops reading from the socket.
     pub max_in_flight: usize,
-    /// Maximum number of messages that the cluster may hand to a connection before the connection
-    /// reports them as written to the socket.
+    /// Maximum number of messages that the cluster has handed to a connection, but that the
+    /// connection has not yet reported as written to the socket.
     ///
-    /// On a busy node, these reports arrive about 10 ms late. With a limit of only 256, a mailbox
-    /// could fill faster than it was read.
+    /// On a busy node, these reports arrive about 10 ms late, so the limit must be high. With a
+    /// limit of only 256, a mailbox could fill faster than it was read.
     pub window_messages: u32,
     /// Maximum bytes of message content that the cluster may hand to a connection before the
     /// connection reports them as written to the socket.
@@ -89,8 +91,9 @@ impl Default for SocketConfig {
         Self {
             websocket: websocket::WebSocketConfig::default(),
             auth_timeout: Duration::from_secs(10),
-            // After connecting, a client app starts listening for messages within milliseconds, or
-            // within seconds if the app has just been launched. 10 s covers both cases.
+            // Allow 10 s for a client app to start listening for messages after it connects. A
+            // running app needs milliseconds, and an app that has just been launched needs a few
+            // seconds.
             pong_grace: Duration::from_secs(10),
             max_in_flight: 256,
             window_messages: 1024,

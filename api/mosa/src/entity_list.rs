@@ -18,11 +18,12 @@ pub(crate) fn scan_list<T: Row>(
     Ok(found.map(|(name, entry)| (String::from_utf8_lossy(&name).into_owned(), entry)).collect())
 }
 
-/// Chooses the entry to evict from a full list that untrusted clients can add to.
+/// Chooses the entry to evict from a full list. Untrusted clients can add entries to the list, and
+/// each entry belongs to a device.
 ///
-/// Each entry belongs to a device. The function picks the oldest entry of the device with the most
-/// entries, so many entries for one device cannot evict those of other devices. `device_and_time`
-/// returns an entry's device and creation time.
+/// The function finds the device with the most entries and picks that device's oldest entry. Adding
+/// many entries for one device therefore cannot evict the entries of other devices.
+/// `device_and_time` returns an entry's device and creation time.
 pub(crate) fn eviction_candidate<T>(
     entries: &[(String, T)],
     device_and_time: impl Fn(&T) -> (&DeviceId, u64),

@@ -17,7 +17,11 @@ pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_rejected_total"
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
         (DELIVERED, "Messages written to WebSocket connections"),
-        (PUSHES_REJECTED, "Deliveries rejected because a connection's send queue was full"),
+        (
+            PUSHES_REJECTED,
+            "Deliveries to clients that were rejected because the client connection's send \
+             queue was full",
+        ),
     ],
     gauges: &[
         (CONNECTED_DEVICES, "Devices connected by WebSocket"),
@@ -27,8 +31,8 @@ pub(crate) const METRICS: MetricSet = MetricSet {
     labels: &[],
 };
 
-// This cached counter always reports to the metrics recorder that was installed when the counter
-// was first used.
+// The counter handle is created on first use and then cached. It therefore keeps reporting to the
+// same metrics recorder, even if another recorder is installed later.
 static MESSAGES_DELIVERED: LazyLock<Counter> = LazyLock::new(|| counter!(DELIVERED));
 
 /// Records that `count` messages were written to a socket.

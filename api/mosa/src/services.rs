@@ -100,8 +100,8 @@ impl Services {
     }
 }
 
-/// Starts watching two replicated lists that every node needs: the devices that upload files
-/// without naming a recipient, and the requests to take over a device id.
+/// Starts watching two replicated lists for changes. The first lists the devices that upload files
+/// without naming a recipient. The second lists the requests to move a device id to a new key.
 fn watch_entity_lists(
     context: &FrontendContext,
     upload_matcher: Arc<UploadMatcher>,

@@ -1,14 +1,19 @@
-//! Expiry and quota accounting for anonymous data: blobs uploaded without authentication, and
-//! author-only records that their author did not submit.
+//! Expiry and quota accounting for anonymous data. There are two kinds of anonymous data:
 //!
-//! Each anonymous record or blob has a [`Lease`] row and a timer in its own entity. The lease holds
-//! the expiry time and the number of bytes counted toward the quota.
+//! - Blobs that were uploaded without authentication.
+//! - Records that only their author may read, but that were submitted by a client not authenticated
+//!   as the author.
+//!
+//! Each anonymous record or blob has a [`Lease`] row and a timer, in the entity that stores the
+//! record or blob. The lease holds the expiry time and the number of bytes counted toward the
+//! quota.
 //!
 //! One entity, the ledger, stores the total of those bytes. A transaction that creates or deletes a
-//! lease also sends the difference to the ledger. Messages between entities are received exactly
-//! once, so the total eventually equals the sum of all leases.
+//! lease also sends the change in bytes to the ledger. Messages between entities are received
+//! exactly once, so the total eventually equals the sum of all leases.
 //!
-//! Leases are only created once [`Feature::MosaicExpiry`](heliograph_cluster_api::Feature) is on.
+//! Leases are created only after [`Feature::MosaicExpiry`](heliograph_cluster_api::Feature) is
+//! enabled.
 
 use std::time::Duration;
 
@@ -22,9 +27,9 @@ use serde::{Deserialize, Serialize};
 /// Kind of the entity that counts the bytes of all anonymously submitted data. Its only row, at the
 /// empty key, holds the total.
 const LEDGER: EntityKind = EntityKind(38);
-/// Bytes added to the counted size of each anonymous record, record tag and blob, as an estimate of
-/// its rows and index entries. Without this, millions of tiny records or blobs would fit in the
-/// quota.
+/// Extra bytes that each record, record tag and blob counts toward the quota for anonymous data.
+/// The value estimates the size of their rows and index entries. Without these extra bytes,
+/// millions of tiny records or blobs would fit in the quota.
 const OVERHEAD_BYTES: u64 = 512;
 
 /// The expiry time and the quota usage of one anonymously submitted record or blob.
@@ -33,17 +38,18 @@ pub(crate) struct Lease {
     /// Time at which the record or blob expires, in milliseconds since the Unix epoch. It is
     /// measured by the shard's replicated clock, which does not follow jumps of the wall clock.
     expires_ms: u64,
-    /// The expiry time of the record or blob as a calendar date. This date is reached before
-    /// `expires_ms` only if the wall clock has jumped forward and the jump was confirmed as
-    /// correct.
+    /// A second expiry time for the record or blob, measured by the wall clock. The data expires at
+    /// this time or at `expires_ms`, whichever comes first. This time comes first only if the wall
+    /// clock has jumped forward and the jump was confirmed as correct.
     expiry_date_ms: u64,
     /// Number of bytes that the record or blob counts toward the quota for anonymously submitted
     /// data.
     cost: u64,
     /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
-    /// Ids of the per-tag lists that contain the record, which must be updated when it expires.
-    /// They are stored here because the row of a large record does not contain its tags.
+    /// Ids of the entities that list this record, one for each of the record's tags. When the
+    /// record expires, it must be removed from those lists. The ids are stored here because the row
+    /// of a large record does not contain the record's tags.
     pub(crate) tag_entities: Vec<EntityId>,
 }
 impl Row for Lease {}
@@ -97,8 +103,9 @@ pub(crate) fn blob_cost(bytes: u64) -> u64 {
 }
 
 impl Lease {
-    /// Creates a lease for data that counts `cost` bytes toward the quota. The lease has no expiry
-    /// time until `grant` stores it.
+    /// Creates the expiry row (lease) for an anonymously submitted record or blob. `cost` is the
+    /// number of bytes that the data counts toward the quota. The expiry time is set later, by
+    /// `grant`.
     pub(crate) fn new(cost: u64) -> Self {
         Self {
             expires_ms: 0,
@@ -109,8 +116,9 @@ impl Lease {
         }
     }
 
-    /// Stores this lease at `key`, so that its record or blob expires after `retention`. If a lease
-    /// is already stored there, this restarts the expiry timer without counting the bytes again.
+    /// Stores this expiry row (lease) at `key`, so that the anonymously submitted record or blob
+    /// expires after `retention`. If the row already exists, restarts the expiry timer and does not
+    /// count the bytes toward the quota again.
     pub(crate) fn grant(
         mut self,
         txn: &mut Transaction<'_>,
@@ -128,8 +136,9 @@ impl Lease {
         Ok(())
     }
 
-    /// Deletes and returns the lease at `key`, if there is one. Its record or blob then no longer
-    /// expires, and no longer counts toward the quota for anonymous data.
+    /// Deletes and returns the expiry row (lease) at `key`, if there is one. The anonymously
+    /// submitted record or blob then no longer expires, and no longer counts toward the quota for
+    /// anonymous data.
     pub(crate) fn release(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Self>, TxnError> {
         let lease = txn.get::<Self>(key)?;
         if let Some(lease) = &lease {
@@ -142,10 +151,11 @@ impl Lease {
 }
 
 impl Expiry {
-    /// Returns the lease that this timer belongs to, if its record or blob has really expired.
+    /// Checks whether a record or blob has really expired after its expiry timer fired. If so,
+    /// returns its `Lease` row.
     ///
-    /// The check is needed because the lease may have been renewed or deleted after the timer
-    /// fired.
+    /// The check is needed because the data's lifetime may have been extended, or its `Lease` row
+    /// deleted, since the timer fired.
     pub(crate) fn check_expired(
         &self,
         txn: &mut Transaction<'_>,

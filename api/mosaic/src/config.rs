@@ -10,14 +10,16 @@ use serde::{Deserialize, Serialize};
 pub struct MosaicConfig {
     /// The address to listen on for QUIC and TCP. Mosaic's standard port is 1320.
     pub listen: SocketAddr,
-    /// The kinds of records that this server stores for its users: records that they publish
-    /// (outbox), public records that notify them (inbox), and private records sent to them
-    /// (encryption).
+    /// The server's roles, which select the records that it stores for its users:
+    ///
+    /// - Outbox: records that the users publish.
+    /// - Inbox: public records that are addressed to the users.
+    /// - Encryption: private records that are sent to the users.
     pub roles: BTreeSet<ServerRole>,
     /// The policy that selects which users this server stores data for.
     pub users: UserPolicy,
-    /// The policy that selects who can read replies that this server's users receive from authors
-    /// who are not its users.
+    /// Selects who can read replies from outside authors. An outside author is an author who is not
+    /// a user of this server.
     pub inbox: InboxPolicy,
     /// The cluster's public Mosaic URLs, in order of preference.
     pub urls: Vec<String>,
@@ -34,19 +36,22 @@ pub struct MosaicConfig {
 pub struct StorageLimits {
     /// The disk usage, in percent, at which Mosaic begins to reject new data.
     pub disk_percent: u8,
-    /// Cluster-wide quota, in bytes, for anonymous data: blobs uploaded without authentication, and
-    /// author-only records that their author did not submit.
+    /// Cluster-wide quota for anonymous data, in bytes. A blob is anonymous if it was uploaded
+    /// without authentication. A record is anonymous if only its author may read it, but the
+    /// submitting client was not authenticated as the author.
     pub anonymous_bytes: u64,
-    /// Time for which anonymous data is kept: blobs uploaded without authentication, and
-    /// author-only records that their author did not submit.
+    /// Time for which anonymous data is kept. A blob is anonymous if it was uploaded without
+    /// authentication. A record is anonymous if only its author may read it, but the submitting
+    /// client was not authenticated as the author.
     pub anonymous_retention: Duration,
 }
 
 impl Default for StorageLimits {
     fn default() -> Self {
         Self {
-            // More important Mosaic data may use two further steps of 5% each. Mosaic therefore
-            // stops at 70% disk usage, well before the relay starts to limit messages at 80%.
+            // The least important Mosaic data is rejected at 60% disk usage, more important data at
+            // 65%, and the most important data at 70%. Mosaic thus stops well before the relay
+            // starts to limit messages at 80%.
             disk_percent: 60,
             // The quota for anonymous data is 1 GiB. That holds thousands of pictures, and is a
             // small part of even the smallest useful disk.
@@ -69,15 +74,15 @@ pub enum UserPolicy {
     Allowlist,
 }
 
-/// The policy that selects who can read public records, such as replies, from authors who are not
-/// users of this server. The server stores such a record only because it notifies one of the
-/// server's users.
+/// Selects who can read public records, such as replies, from outside authors. An outside author is
+/// an author who is not a user of this server. The server stores such a record only because the
+/// record is addressed to one of the server's users.
 ///
-/// The notified user and the record's author can always read the record.
+/// That user and the record's author can always read the record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InboxPolicy {
-    /// Any client can read a record that an outside author addresses to a user of this server.
+    /// Any client can read the replies that users of this server receive from other authors.
     #[default]
     Public,
     /// Any client can read the record after an operator has approved it.

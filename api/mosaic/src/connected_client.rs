@@ -22,7 +22,7 @@ pub(crate) struct AuthChallenge {
 pub(crate) struct Client {
     /// The public key that the client has authenticated with, if any.
     pub(crate) key: OnceLock<PublicKey>,
-    /// The challenge that a WebSocket client can sign to authenticate.
+    /// The authentication challenge for a WebSocket client. The client authenticates by signing it.
     pub(crate) challenge: Option<AuthChallenge>,
     pub(crate) addr: ClientAddr,
     pub(crate) budget: MemoryBudget,
@@ -31,9 +31,9 @@ pub(crate) struct Client {
     pub(crate) subscription_permits: Arc<Semaphore>,
     /// A token that is cancelled when the connection is closing and the client must reconnect.
     pub(crate) draining: CancellationToken,
-    /// Whether the transport has only one stream, so that the end of its input means that the
-    /// client has disconnected. This is `false` for QUIC, where a client can stop sending on a
-    /// stream and keep reading from it.
+    /// Whether the client's transport has only one stream. If so, the end of the stream's input
+    /// means that the client has disconnected. This is `false` for QUIC, where a client can stop
+    /// sending on a stream and keep reading from that stream.
     pub(crate) is_single_stream: bool,
 }
 

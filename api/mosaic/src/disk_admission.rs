@@ -2,12 +2,12 @@
 //!
 //! Two mechanisms keep untrusted clients from filling the disk:
 //!
-//! - Anonymous data has a cluster-wide quota and expires (see the `anonymous_lease` module). It
-//!   consists of blobs uploaded without authentication, and author-only records that their author
-//!   did not submit.
-//! - As the disk fills, data is rejected in the order of [`DataClass`]. Anyone can create any
-//!   number of keys, so the last part of Mosaic's disk space is only for users that the operator
-//!   has added.
+//! - Anonymous data has a cluster-wide quota and expires (see the `anonymous_lease` module). A blob
+//!   is anonymous if it was uploaded without authentication. A record is anonymous if only its
+//!   author may read it, but the submitting client was not authenticated as the author.
+//! - As the disk fills, new data is rejected one [`DataClass`] after another. The last part of
+//!   Mosaic's disk space is reserved for users that the operator has added, because anyone can
+//!   create any number of keys.
 //!
 //! Operators list and remove stored data with the routes in the `usage_routes` module.
 
@@ -33,11 +33,11 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Additional disk space, in percent, that each [`DataClass`] may use compared with the class
-/// before it. [`DataClass::Bulk`] has the lowest limit.
+/// Difference between the disk usage limits of two consecutive [`DataClass`] variants, in
+/// percentage points. [`DataClass::Bulk`] has the lowest limit.
 const RESERVE_PERCENT: u8 = 5;
-/// Maximum size of a key schedule (a user's list of subkeys) that is still accepted when the disk
-/// is full. A schedule with the maximum of 200 subkeys takes 38 KiB.
+/// Size limit for accepting a key schedule (a user's list of subkeys) even though the disk is full.
+/// The limit fits a schedule with the maximum of 200 subkeys, which takes 38 KiB.
 const MAX_SCHEDULE_BYTES: usize = 40 * 1024;
 /// Interval between checks of the disk usage. The cluster measures the disk usage at the same
 /// interval.
@@ -50,7 +50,8 @@ pub(crate) enum DataClass {
     /// Blobs, and records that only their author may read. These are rejected first as the disk
     /// fills.
     Bulk,
-    /// Public records and private messages. These are rejected second as the disk fills.
+    /// Public records and private messages. As the disk fills, these are rejected after `Bulk` data
+    /// and before `AddedUser` data.
     Posts,
     /// Any data of a user that the operator has added to this server. This is rejected last as the
     /// disk fills.
@@ -84,8 +85,9 @@ impl StorageAdmission {
         }
     }
 
-    /// Checks that the disk and the quotas have space for a record. Returns how long the record may
-    /// be kept if it counts as anonymously submitted, and otherwise `None`.
+    /// Checks that the disk and the quotas have space for a record. If the record counts as
+    /// anonymously submitted, returns how long the record may be kept. Returns `None` if the record
+    /// is kept without a time limit.
     pub(crate) async fn admit_to_storage(
         &self,
         client: &Client,
@@ -128,8 +130,8 @@ impl StorageAdmission {
     ) -> Result<(), ResultCode> {
         let check = QuotaCheck {
             sender: DeviceId::new(sender).expect("an alphanumeric string is a valid device id"),
-            // Skip the relay's quota for newly registered devices. Mosaic applies its own limits to
-            // keys that it does not know.
+            // Do not apply the relay's quota for newly registered devices, because Mosaic has its
+            // own limits for unknown users.
             is_new_device: false,
             recipient: None,
             bytes: bytes as u64,
@@ -138,8 +140,9 @@ impl StorageAdmission {
         allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
     }
 
-    /// Returns `true` if the disk usage is below the limit for data of this class. A higher limit
-    /// applies if `owner` is a user that the operator has added.
+    /// Returns `true` if the disk has room for data of this class, that is, if disk usage is below
+    /// the limit for the class. A higher limit applies if the operator has added `owner` as a user
+    /// of this server.
     pub(crate) async fn has_disk_share(
         &self,
         class: DataClass,
@@ -179,8 +182,8 @@ impl StorageAdmission {
         if let Ok(bytes) = self.anonymous_bytes().await {
             gauge!(ANONYMOUS_BYTES).set(bytes as f64);
         }
-        // Wait before the next update of the metric, because the total may change many times per
-        // second.
+        // Sleep to limit how often the metric is updated. The total size of anonymous data may
+        // change many times per second, and each change would otherwise cause an update.
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 
@@ -204,16 +207,20 @@ impl StorageAdmission {
     /// full that some Mosaic data is rejected. Never returns.
     pub(crate) async fn monitor_disk(self: Arc<Self>, alarms: Alarms) {
         let rejected = [
-            (DataClass::AddedUser, "all new data except key schedules (lists of users' subkeys)"),
+            (
+                DataClass::AddedUser,
+                "all new data except key schedules (the records in which users list their \
+                 subkeys)",
+            ),
             (
                 DataClass::Posts,
-                "new data, except key schedules and the data of added users (those that an \
-                 operator has added)",
+                "new data, except key schedules (users' lists of subkeys) and data from users \
+                 that an operator has added",
             ),
             (
                 DataClass::Bulk,
-                "new blobs and author-only records, except those of added users (those that an \
-                 operator has added)",
+                "new blobs and author-only records, except those from users that an operator \
+                 has added",
             ),
         ];
         loop {
@@ -222,8 +229,9 @@ impl StorageAdmission {
                 Some((_, rejected)) => {
                     let detail = format!(
                         "The disk is {used}% full and `mosaic.disk-share` is {}%, so Mosaic \
-                         rejects {rejected}. Add disk space, or free some with `heliograph mosaic \
-                         usage` and `heliograph mosaic prune`.",
+                         rejects {rejected}. Add disk space, or list stored data with \
+                         `heliograph mosaic usage` and delete some with `heliograph mosaic \
+                         prune`.",
                         self.limits.disk_percent
                     );
                     alarms.raise(AlarmKind::MosaicStorageFull, None, detail);

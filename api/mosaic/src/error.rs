@@ -16,8 +16,9 @@ pub(crate) enum MosaicError {
     Disconnected(#[from] io::Error),
     #[error(transparent)]
     OutOfMemory(#[from] MemoryExhausted),
-    /// The filter requires scanning too many records.
-    #[error("filter matches or scans too many records")]
+    /// The query's filter is too broad, so answering the query would require scanning too many
+    /// records.
+    #[error("query filter matches too many records or requires scanning too many records")]
     FilterTooBroad,
     /// The client's address has exceeded its rate limit.
     #[error("rate limit exceeded")]

@@ -23,9 +23,10 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (SUBSCRIPTIONS, "Active Mosaic subscriptions"),
         (
             ANONYMOUS_BYTES,
-            "Bytes of Mosaic records and blobs that count against the quota for anonymous data",
+            "Bytes of Mosaic records and blobs that count toward the quota for anonymously \
+             submitted data",
         ),
-        (UNAPPROVED_RECORDS, "Mosaic records awaiting moderator approval, capped at 100"),
+        (UNAPPROVED_RECORDS, "Mosaic records awaiting moderator approval; at most 100 are counted"),
     ],
     histograms: &[],
     labels: &[(SUBMISSIONS, "outcome", &["accepted", "duplicate", "rejected", "failed"])],

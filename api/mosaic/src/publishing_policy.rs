@@ -1,5 +1,6 @@
-//! Decides which records this server stores, based on its users and on its roles (outbox, inbox,
-//! encryption).
+//! Decides which records this server stores. The decision depends on the server's users and on its
+//! roles: outbox (records that the users publish), inbox (public records addressed to the users)
+//! and encryption (private records sent to the users).
 //!
 //! A client does not say which role a submitted record is meant for. The server derives the role
 //! from who may read the record.
@@ -47,8 +48,9 @@ fn users_entity() -> EntityId {
     EntityId::new(USERS, "all").expect("a constant ASCII word is a valid entity key")
 }
 
-/// Returns the users for whom a server with these roles would store the record: its author, the
-/// users that it notifies, or both. The record is accepted if one of them is a user of this server.
+/// Returns the users on whose behalf the server could store the record. Depending on `roles`, these
+/// are the record's author, the users that the record notifies, or both. The server accepts the
+/// record if at least one of these users is a user of this server.
 fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKey> {
     let has_role = |role| roles.contains(&role);
     let (for_author, for_notified) = match record.kind().read_access() {
@@ -101,8 +103,9 @@ impl UserService {
                 InboxPolicy::Private if record.is_readable_by(None) => Audience::Participants,
                 _ => return Ok(Some(Audience::ByKind)),
             };
-            // The inbox policy restricts only records from outside authors. It does not apply if
-            // this server also stores the author's own publications (the outbox role).
+            // Do not restrict who may read the record if the author is a user of this server and
+            // the server stores its users' own posts (the outbox role). The inbox policy applies
+            // only to records from other authors.
             let is_in_outbox = self.roles.contains(&ServerRole::Outbox)
                 && self.serves_any(&[record.author()]).await?;
             return Ok(Some(if is_in_outbox { Audience::ByKind } else { restricted }));
@@ -117,7 +120,7 @@ impl UserService {
             .then_some(Audience::ByKind))
     }
 
-    /// Returns `true` if this server serves at least one of `users`.
+    /// Returns `true` if this server stores data for at least one of `users`.
     pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
         if self.user_policy == UserPolicy::Everyone || users.is_empty() {
             return Ok(!users.is_empty());

@@ -26,15 +26,15 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Maximum number of cached answers, per request, to the question whether a signing key was
-/// revoked. One page of records has fewer signing keys than this.
+/// Maximum number of subkeys whose revocation status is cached during one request. This is more
+/// than the number of signing keys in one page of records.
 const MAX_CACHED_REVOCATIONS: usize = 64;
-/// Maximum number of key schedules (users' lists of their subkeys) that are checked to find the
-/// user who owns a subkey. A legitimate subkey belongs to only one user.
+/// Maximum number of key schedules (users' lists of subkeys) to read when looking for the user who
+/// owns a subkey. A small number is enough, because a legitimate subkey belongs to only one user.
 const MAX_SCHEDULE_LOOKUPS: usize = 4;
 
-/// The identity of a reading client, with caches that last for one request. The next request
-/// therefore sees new revocations.
+/// The identity of a client that reads records, with cached results of access checks. The caches
+/// last for only one request, so the next request sees any newly revoked keys.
 pub(crate) struct ReaderContext<'a> {
     /// The public key that the client has authenticated with.
     pub(crate) key: Option<&'a PublicKey>,
@@ -94,9 +94,9 @@ impl AccessControl {
         if record.signer() == record.author() {
             return Ok(true);
         }
-        // The record was signed by a subkey. Hide it only if the author has revoked that subkey. If
-        // the author has only removed the subkey from their list, the record stays readable,
-        // because the subkey was valid when the record arrived.
+        // The record was signed by a subkey. Hide the record only if the author has revoked that
+        // subkey. Merely removing a subkey from the author's list does not hide the record, because
+        // the subkey was valid when the record arrived.
         let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
         Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
     }

@@ -56,8 +56,8 @@ impl StreamWriter {
         self.write(&CancellationToken::new(), messages).await
     }
 
-    /// Writes a message unless `cancel` has been cancelled. This ensures that no message of a
-    /// subscription follows its `QueryClosed`.
+    /// Writes a message unless `cancel` has been cancelled. Subscriptions use this function so that
+    /// they never send a message after the `QueryClosed` message that ends the subscription.
     pub(crate) async fn send_unless_cancelled(
         &self,
         cancel: &CancellationToken,

@@ -43,8 +43,8 @@ pub(crate) struct Services {
 
 impl Services {
     pub(crate) fn new(config: &MosaicConfig, cluster: Cluster, cpu: CpuBudget) -> Self {
-        // Use the storage interface for large entities. All records of one author are in one
-        // entity, and an author can have a million records.
+        // Mosaic's entities can be very large, so use the storage interface for large entities. One
+        // entity holds all records of an author, and an author can have a million records.
         let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
         let identity = Arc::new(ServerIdentity::new(cluster, config));
         let dht = Arc::new(DhtClient::new(&config.dht_bootstrap_nodes));

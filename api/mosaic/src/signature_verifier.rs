@@ -3,9 +3,9 @@
 //! Records wait in a queue. Each signature is verified separately, and a worker thread keeps
 //! running until the queue is empty.
 //!
-//! The queue needs no limit of its own, because each client stream adds only a few records: the
-//! current one, plus about a dozen that were read ahead. Those count toward the client's memory
-//! budget.
+//! The queue needs no size limit, because each client stream adds only a few records at a time.
+//! These are the current record and about a dozen records that were read ahead. Queued records
+//! count toward the client's memory budget.
 
 use std::{
     collections::VecDeque,
@@ -18,8 +18,9 @@ use heliograph_mosaic_wire::{InvalidRecord, Record, VerifyingKeyCache};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Number of records per worker thread that may wait for signature verification before another
-/// thread starts. Verifying this many takes about 1 ms.
+/// Number of queued records that one signature verification thread is expected to handle. If the
+/// queue holds more records per thread, another thread starts. Verifying this many records takes
+/// about 1 ms.
 const BATCH_SIZE: usize = 16;
 
 type VerifyRequest = (Bytes, oneshot::Sender<Result<Record, InvalidRecord>>);
@@ -30,11 +31,11 @@ struct Queue {
     workers: usize,
 }
 
-/// A queue and worker pool for verifying record signatures.
+/// Verifies record signatures, using a queue and a pool of worker threads.
 pub(crate) struct Verifier {
     queue: Arc<Mutex<Queue>>,
-    /// Maximum number of workers: half of the CPUs, so that a flood of records cannot starve
-    /// message delivery.
+    /// Maximum number of signature verification threads. This is half the number of CPUs, so that a
+    /// large number of submitted records cannot take all CPU time away from message delivery.
     max_workers: usize,
 }
 

@@ -1,7 +1,8 @@
 //! Admin routes that list and delete stored Mosaic records and blobs.
 //!
-//! Both routes scan indexes that all releases maintain, so they also find data that was stored
-//! before an upgrade. Each request scans one page and returns a cursor for the next page.
+//! Both routes scan only indexes that every Heliograph release writes. They therefore also find
+//! data that an older release stored. Each request scans one page and returns a cursor for the next
+//! page.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -60,7 +61,8 @@ enum KindFilter {
     Exact(Kind),
 }
 
-/// One part of the stored records and blobs that a usage or prune request scans.
+/// A set of stored records or blobs to scan. An admin request that lists or deletes data scans
+/// several such sets, one after another.
 enum Scan {
     /// Scans the records of one author.
     Author(EntityId),
@@ -157,8 +159,8 @@ impl UsageService {
         let selector = Selector::parse(ctx)?;
         if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
             let detail =
-                "is required unless `kind` or `older_than` is given: pruning needs at least one \
-                 condition"
+                "is required unless `kind` or `older_than` is given, because pruning needs at \
+                 least one condition to select the data to delete"
                     .into();
             return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
         }
@@ -177,13 +179,13 @@ impl UsageService {
         Ok(usage_response(&pruned, next))
     }
 
-    /// Deletes a record or blob and returns it. Returns `None` instead for two kinds of protected
-    /// data:
+    /// Deletes a record or blob, and returns the deleted item. Returns `None` without deleting
+    /// anything if the item is protected:
     ///
-    /// - A key schedule (a user's list of subkeys), because it may revoke stolen keys. It is
-    ///   deleted only if `selector` names its kind.
-    /// - Data of a user that the operator has added. It is deleted only if `selector` names that
-    ///   user.
+    /// - A key schedule (a user's list of subkeys) is protected because it may revoke stolen keys.
+    ///   To delete it, `selector` must name the record kind.
+    /// - Data is protected if its owner is a user that the operator has added. To delete it,
+    ///   `selector` must name that user.
     async fn prune_item(
         &self,
         selector: &Selector,
@@ -224,8 +226,12 @@ impl UsageService {
             let (scan_index, key) = text.split_once('-')?;
             Some((scan_index.parse::<usize>().ok()?, hex::decode(key).ok()?))
         };
-        let cursor =
-            parse_field(ctx, "cursor", "must be the `next` of the previous response", cursor)?;
+        let cursor = parse_field(
+            ctx,
+            "cursor",
+            "must be the value of the `next` field in the previous response",
+            cursor,
+        )?;
         let (scan_index, from) = cursor.unwrap_or_default();
         let scans = self.scans(selector)?;
         let Some(scan) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
@@ -264,8 +270,8 @@ impl UsageService {
         from: Vec<u8>,
     ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
         let (entity, kind, prefix) = match scan {
-            // Scan the rows with prefix `k`, which list the author's records by kind. They cover
-            // every record but do not contain its content.
+            // Scan the rows with prefix `k`, which list the author's records by kind. There is one
+            // such row for every record, and these rows do not contain the record's content.
             Scan::Author(entity) => (entity, None, b"k".to_vec()),
             Scan::Records(index) => (index, Some(AUTHOR), b"r".to_vec()),
             Scan::Blobs(index) => (index, Some(BLOB), owner.map_or(vec![], |key| key.0.into())),

@@ -68,7 +68,8 @@ const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 struct UsedMarker;
 impl Row for UsedMarker {}
 
-/// Entity handler that deletes the record of a used challenge once it can no longer be replayed.
+/// Timer handler that deletes the marker of a used authentication challenge. The timer fires after
+/// the challenge has expired, so the challenge cannot be replayed.
 pub(crate) struct UsedChallengeHandler;
 
 impl EntityHandler for UsedChallengeHandler {
@@ -274,8 +275,11 @@ impl ChallengeService {
         Ok(format!("{}\n{secret}", self.text_to_sign(device, challenge)?))
     }
 
-    /// Returns the requested host if it is one of this node's names and no public URL is set. The
-    /// check stops a malicious gateway from obtaining a challenge for its own host.
+    /// Returns the host name that the client requested, if it is one of this node's configured
+    /// names. Always returns `None` if a public URL is configured.
+    ///
+    /// Without this check, a malicious gateway could obtain an authentication challenge that
+    /// contains the malicious gateway's host name.
     fn verified_host(&self, ctx: &RequestContext) -> Option<String> {
         let authority: Authority = ctx.origin().host.parse().ok()?;
         let hostname = authority.host().trim_matches(['[', ']']);

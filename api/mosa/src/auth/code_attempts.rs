@@ -4,10 +4,11 @@ use heliograph_cluster_api::model::DeviceId;
 use heliograph_server::{ClientAddr, Problem, Rate, RateLimiter, RequestContext};
 use tokio::time::Instant;
 
-/// Rate limit for code attempts, per device and client address.
+/// Rate limit on attempts to enter a recovery code or a link code, per device and client IP
+/// address.
 ///
-/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. It is
-/// per address so that an attacker cannot lock out the real owner.
+/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. Each IP
+/// address has its own limit, so that an attacker cannot lock out the device's real owner.
 const CODE_ATTEMPT_RATE: Rate = Rate { per_second: 1, burst: 10 };
 
 /// Rate limiter for code attempts. Recovery codes and link codes share one limit.

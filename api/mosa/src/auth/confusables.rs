@@ -22,8 +22,8 @@ use crate::wire::fields::field_error;
 /// Kind of the stored entities that record which device owns a skeleton. A skeleton is a normalized
 /// form of a device id, which look-alike ids share. The entity key is the skeleton.
 pub(crate) const SKELETON_KIND: EntityKind = EntityKind(15);
-/// Time for which the normalized form (skeleton) of a device id stays reserved while the device has
-/// not finished registering. This is many times longer than a registration can take.
+/// Time for which a device id is reserved against look-alike ids while its registration is
+/// unfinished. This is many times longer than a registration can take.
 const RESERVATION_MS: u64 = 60_000;
 /// Unicode small capital letters, and the ASCII letters that they look like, in the same order.
 ///
@@ -47,11 +47,11 @@ impl Row for Owner {}
 struct ReservedAt(u64);
 impl Row for ReservedAt {}
 
-/// Reserves one skeleton (a normalized form of a device id) for `device`, and returns `true` on
-/// success.
+/// Reserves one skeleton (a normalized form of a device id) for `device`. Returns `true` on
+/// success, and `false` if another device owns the skeleton.
 ///
-/// Returns `false` if another device owns the skeleton. As an exception, the skeleton is taken from
-/// an owner that is listed in `stale_owners` and whose reservation has expired.
+/// `stale_owners` lists devices that reserved a skeleton but are not registered. Once the
+/// reservation of such a device has expired, `device` may take over the skeleton.
 fn reserve(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -83,14 +83,14 @@ pub(crate) fn confusable_id_error() -> Problem {
     vec![field_error("device_id", "invalid", detail)].into()
 }
 
-/// Result of checking that a new device id does not look like a registered id. Lists the devices
-/// that once reserved a look-alike id but are not registered.
+/// Result of checking that a new device id does not look like a registered id. `stale_owners` lists
+/// the devices that reserved a look-alike id in the past, but that are not registered now.
 #[derive(Debug, Default)]
 pub(crate) struct ConfusableCheck {
     stale_owners: Vec<DeviceId>,
-    /// Whether registration fails if another device owns any normalized form (skeleton) of this
-    /// device's id. An imported device already has its id, so it reserves only the forms that are
-    /// free.
+    /// If `true`, registration fails when another device has reserved any normalized form of this
+    /// device's id. This is `false` for an imported device. Such a device already has its id, so it
+    /// reserves only the forms that are still free.
     require_all: bool,
 }
 
@@ -224,8 +224,9 @@ impl ConfusableIds {
         {
             return Ok(None);
         }
-        // Devices that registered before the look-alike index existed are missing from it. To find
-        // them, look up the Latin spellings of the new id as ordinary device ids.
+        // The index of look-alike ids does not contain devices that registered before the index was
+        // introduced. To find those devices, check whether any Latin spelling of the new id is a
+        // registered device id.
         for spelling in spellings(device) {
             if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
                 && self.relay.device(&plain, deadline).await?.is_some()
@@ -250,8 +251,8 @@ impl ConfusableIds {
     /// Reserves the normalized forms (skeletons) of the device's id, so that look-alike ids are
     /// rejected from now on.
     ///
-    /// Returns `true` if the device may register. If look-alike ids register concurrently, only one
-    /// succeeds.
+    /// Returns `true` if the device may register. If several devices with look-alike ids register
+    /// concurrently, only one of them succeeds.
     pub(crate) async fn reserve_skeletons(
         &self,
         device: &DeviceId,

@@ -65,7 +65,8 @@ impl KeyVerifier {
         }
     }
 
-    /// Returns `true` if the request proves ownership of its key. Consumes the challenge, if any.
+    /// Returns `true` if the request proves that the client owns the public key in the request. If
+    /// the proof uses a single-use challenge, this function marks the challenge as used.
     pub(super) async fn verify_signature(
         &self,
         request: &KeyProof,
@@ -86,8 +87,9 @@ impl KeyVerifier {
         }
         let Some(signature) = signature else { return Ok(false) };
         if let Some(challenge) = challenge {
-            // A client that requested a challenge was given the exact text to sign. So reject an
-            // invalid signature, instead of treating the request as unsigned.
+            // The server told this client exactly which text to sign when it issued the challenge.
+            // An invalid signature is therefore an error, and the request is not treated as merely
+            // unsigned.
             let text = self
                 .challenges
                 .validate_challenge(device, challenge)?
@@ -98,8 +100,9 @@ impl KeyVerifier {
             self.challenges.consume_challenge(challenge).await?;
             return Ok(true);
         }
-        // Some clients sign an undocumented text. If no configured template matches, the request is
-        // treated as unsigned.
+        // Without a challenge, some clients sign a text whose format is not documented. Verify the
+        // signature against each configured text template. If no template matches, treat the
+        // request as unsigned.
         Ok(self.signature_texts.iter().any(|text| {
             let text = text
                 .replace("{device_id}", device.as_str())

@@ -34,8 +34,9 @@ use crate::{
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
 /// typical body is 500 bytes. The limit is high enough that a 10 kB id gets a specific field error.
 const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
-/// Time for which a device id is guaranteed to stay reserved if the device never uses any of its
-/// API keys. `Auth::register` reserves the id for one week. One hour is subtracted for clock skew.
+/// Minimum time for which a newly registered device keeps its id, even if it never uses an API key.
+/// `Auth::register` reserves the id for one week. This value is one hour shorter, to allow for
+/// clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
 /// Registers devices according to the registration policy.
@@ -85,8 +86,8 @@ impl RegistrationService {
         let recovery_code = recovery_codes::parse_recovery_code(&object, "recovery_code")
             .map_err(|error| vec![error])?;
         let deadline = self.timeout.deadline();
-        // When registration is closed, reject new device ids. A request with a recovery code skips
-        // this check, because its device has registered before.
+        // When registration is closed, reject new device ids. Skip this check if the request has a
+        // recovery code, because only an already registered device can have such a code.
         if policy.registration == RegistrationPolicy::Closed && recovery_code.is_none() {
             let info = self.relay.device(&request.device, deadline).await?;
             if !info.is_some_and(|info| is_id_reserved(&info, self.env.clock.wall_ms())) {
@@ -206,18 +207,19 @@ impl RegistrationService {
             let op = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
             let (idempotency_key, deadline) =
                 (self.entities.new_idempotency_key(), self.timeout.deadline());
-            // If undoing the use of the invitation fails, this device still counts toward the
-            // invitation's device limit. The client gets the same registration error in both cases.
+            // Ignore an error from undoing the use of the invitation, because the client must get
+            // the registration error anyway. After such an error, this device still counts toward
+            // the invitation's device limit.
             let _ = self.entities.transact(invitation, idempotency_key, deadline, op).await;
         }
         registered
     }
 }
 
-/// Returns `true` if the device id still belongs to its stored public key.
+/// Returns `true` if the device id is still reserved for the public key that is stored with it.
 ///
-/// An id that an operator has imported or reassigned has no API key yet. The reservation of such an
-/// id never expires.
+/// The reservation expires only if the device has received API keys and has never used them. An id
+/// that an operator has imported or reassigned has no API key yet, so it stays reserved.
 fn is_id_reserved(info: &DeviceInfo, now_ms: u64) -> bool {
     let can_expire = info.is_unused && info.api_keys > 0;
     !can_expire || now_ms.saturating_sub(info.registered_ms) < UNUSED_ID_RESERVATION_MS

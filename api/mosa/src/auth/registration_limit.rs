@@ -1,6 +1,8 @@
-//! Rate limits on registration requests and on new devices, per IP address.
+//! Two rate limits per IP address: one on registration requests, and one on newly registered
+//! devices.
 //!
-//! The device counters are replicated, so that limit applies across nodes and survives restarts.
+//! The counts of new devices are replicated. The second limit therefore applies across nodes and
+//! survives restarts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +23,9 @@ use crate::codes;
 /// Kind of the stored entities that each count the registrations from one IP address. The entity
 /// key is a keyed hash of the address, so it does not reveal the address.
 const REGISTRATION_LIMIT_KIND: EntityKind = EntityKind(16);
-/// Rate limit for registration requests per IP address. The burst lets a village behind one address
-/// register at once. At the sustained rate, claiming every name would take years.
+/// Rate limit for registration requests per IP address. The burst is large enough for a whole
+/// village that shares one IP address to register at once. The sustained rate is so low that an
+/// attacker would need years to register all common names as device ids.
 const REGISTRATION_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 200 };
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
@@ -74,9 +77,9 @@ impl From<LimitError> for Problem {
     }
 }
 
-/// Computes when an IP address's rate limit would be fully reset if the address registered one more
-/// device. Returns that time and the milliseconds until then. Fails if the registration would
-/// exceed the limit.
+/// Computes the effect of one more registration on an IP address's rate limit, without storing
+/// anything. Returns the time at which the limit would be fully reset, and the milliseconds until
+/// that time. Fails if the registration would exceed the limit.
 fn next_reset_time(
     txn: &mut Transaction<'_>,
     rate: RegistrationRate,
@@ -99,8 +102,8 @@ fn next_reset_time(
 fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), LimitError> {
     let (next_ms, remaining_ms) = next_reset_time(txn, rate)?;
     txn.put("", &ResetTime(next_ms));
-    // Set a timer that deletes the row when the rate limit is fully reset. From then on, a missing
-    // row means the same.
+    // Set a timer that deletes this row when the rate limit is fully reset. The row is not needed
+    // after that, because a missing row also means that the limit is fully reset.
     txn.set_timer("", Duration::from_millis(remaining_ms), &ResetTime(next_ms));
     Ok(())
 }

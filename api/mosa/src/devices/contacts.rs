@@ -42,8 +42,13 @@ impl ContactService {
         }
     }
 
-    /// Handles `PUT contacts/policy` (with `accept`) and `PUT contacts/{device}` (with `state`). A
-    /// body with `state` always refers to a device, even one named `policy`.
+    /// Handles two routes:
+    ///
+    /// - `PUT contacts/policy` with an `accept` field sets which senders the caller accepts.
+    /// - `PUT contacts/{device}` with a `state` field approves or blocks one contact.
+    ///
+    /// If the body has a `state` field, the last path segment is always a device id, even if it is
+    /// `policy`.
     pub(crate) async fn set_contact(
         &self,
         ctx: &mut RequestContext,
@@ -54,8 +59,9 @@ impl ContactService {
         let (change, response) = if contact.as_str() == POLICY_PATH_SEGMENT && !object.has("state")
         {
             let accept_policy = parse_accept_policy(&object)?;
-            // Approve the caller's existing contacts before changing which senders the caller
-            // accepts. Otherwise, their messages could be rejected between the two steps.
+            // First approve the caller's existing contacts, then change which senders the caller
+            // accepts. In the opposite order, messages from those contacts could be rejected
+            // between the two steps.
             self.approve_contacts(&owner, parse_written_to(&object)?).await?;
             (
                 ContactChange::SetPolicy(accept_policy),
@@ -139,9 +145,9 @@ impl ContactService {
         Ok(())
     }
 
-    /// Adds a file's recipient to the sender's approved contacts, if the sender approves its
-    /// recipients automatically. Ordinary messages do not need this call, because the cluster
-    /// approves their recipients itself.
+    /// Adds a file's recipient to the sender's approved contacts, if the sender has automatic
+    /// approval enabled. Only file uploads need this call. For ordinary messages, the cluster
+    /// approves the recipient itself.
     pub(crate) async fn auto_approve_recipient(
         &self,
         sender: &Principal,
@@ -170,9 +176,10 @@ fn parse_accept_policy(object: &JsonObject<'_>) -> Result<AcceptPolicy, Problem>
     parse_choice(object, "accept", choices, "must be everybody, known or listed")
 }
 
-/// Parses the `written_to` field, which lists the devices that the caller has sent messages to. The
-/// client supplies this list because the gateway does not record the recipients of a device that
-/// accepts all senders.
+/// Parses the `written_to` field, which lists the devices that the caller has sent messages to.
+///
+/// The client must supply this list. While a device accepts messages from all senders, the gateway
+/// does not record whom that device sends messages to.
 fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, Problem> {
     let (name, expected) = ("written_to", "must be a list of device ids");
     let ids = object.optional::<Vec<String>>(name, expected).map_err(|error| vec![error])?;

@@ -31,11 +31,13 @@ use crate::{
     },
 };
 
-/// Entity kind of a link offer. The key is the hash of the link code.
+/// Kind of the stored entities that each hold one device's offer to link with another device. The
+/// entity key is the hash of the code that the other device must enter.
 const LINK_OFFER_KIND: EntityKind = EntityKind(12);
 /// Lifetime of a link code. It can be short because the user has both devices at hand.
 const OFFER_TTL: Duration = Duration::from_secs(10 * 60);
-/// Length of a link code in bytes: too long to guess in 10 minutes, but short enough to type.
+/// Length, in bytes, of the code for linking two devices. The code is short enough to type, but too
+/// long to guess during its lifetime of 10 minutes.
 const CODE_BYTES: usize = 8;
 /// Maximum length of the data that linked devices exchange, in characters. It fits a few encrypted
 /// keys, and is kept small because it is stored in the device rows.
@@ -60,7 +62,7 @@ impl Row for LinkOffer {}
 struct OfferExpired;
 impl Row for OfferExpired {}
 
-/// Entity handler that deletes link offers when they expire.
+/// Timer handler that deletes a device's offer to link with another device when the offer expires.
 pub(crate) struct LinkOfferHandler;
 
 impl EntityHandler for LinkOfferHandler {
@@ -101,8 +103,8 @@ fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Pro
     Ok(offer)
 }
 
-/// One of the two devices being linked, after it has proven that it owns its key. Includes the data
-/// to pass to the other device.
+/// One of the two devices that are being linked. The device has already proven that it owns
+/// `public_key`. `peer_data` is passed on to the other device.
 struct LinkParty {
     device: DeviceId,
     public_key: [u8; 32],
@@ -250,7 +252,8 @@ impl LinkService {
         Ok(json_response(StatusCode::OK, &json!({ "links": links.collect::<Vec<_>>() })))
     }
 
-    /// Returns the device's links that are also recorded by the device at the other end.
+    /// Returns the links between `device` and other devices of the same user. A link is included
+    /// only if both devices have stored it.
     pub(crate) async fn mutual_links(&self, device: &DeviceId) -> Result<Vec<DeviceLink>, Problem> {
         let mut mutual = Vec::new();
         for link in self.relay.links(device, self.timeout.deadline()).await? {

@@ -35,15 +35,16 @@ use crate::{
 
 /// Maximum number of attempts to finish a blob upload when the replica set keeps changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;
-/// Capacity of the blob list cache, counting both files and blobs. A full cache uses a few
-/// megabytes.
+/// Capacity of the cache that maps each downloaded file to the blobs that hold its data. Each file
+/// and each blob counts as one entry. A full cache uses a few megabytes.
 const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
 /// Maximum number of lost chunks that a node remembers. Clients retry within seconds, so a short
 /// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
 
-/// Messages of one sender for which a file with the same id may be uploaded. Each entry holds the
-/// id that the file would have, and the message's recipient.
+/// One sender's messages that may belong to a file upload. A message belongs to an upload if both
+/// have the same id. Each entry holds the file id derived from the message id, and the message's
+/// recipient.
 pub(super) type MatchCandidates = VecDeque<(FileId, DeviceId)>;
 
 /// Error that occurs while storing a chunk's blob or adding it to the file.
@@ -85,8 +86,9 @@ pub(crate) struct FileStore {
     pub(crate) lost_chunks: Arc<LostChunks>,
 }
 
-/// Cache of the blob lists of recently downloaded files, keyed by [`rows::FileRow::etag`]. Complete
-/// files are immutable and are often downloaded in many range requests.
+/// Cache that maps each recently downloaded file to the blobs that hold its data. The key is
+/// [`rows::FileRow::etag`]. Caching helps because a complete file never changes, and clients often
+/// download it in many range requests.
 #[derive(Default)]
 pub(crate) struct BlobListCache(Mutex<VecDeque<(String, Arc<[Blob]>)>>);
 
@@ -158,8 +160,8 @@ impl FileStore {
         let found: Arc<[Blob]> =
             self.entities.read(entity, self.deadline(), list_blobs).await?.into();
         if found.iter().map(|blob| blob.bytes).sum::<u64>() != file.bytes {
-            // The chunks do not add up to the file's size, so the file expired after the caller
-            // read its metadata.
+            // The total size of the stored chunks differs from the file's size. This means that the
+            // file expired after the caller read the file's metadata.
             return Err(codes::NOT_FOUND.into());
         }
         self.blob_list_cache.insert(etag, &found);
@@ -299,11 +301,11 @@ impl FileStore {
         Ok(info.is_some_and(|info| is_new_device(info.registered_ms, now_ms)))
     }
 
-    /// Notifies the recipients of a complete file that have not been notified yet.
+    /// Announces a fully uploaded file to each recipient that has not been notified yet.
     ///
     /// # Errors
-    /// If some recipients cannot be notified, continues with the others and then returns one error,
-    /// preferably a retryable one.
+    /// If one recipient cannot be notified, the function still notifies the others. It then returns
+    /// one error, preferably an error that can be retried.
     pub(super) async fn notify_recipients(&self, file: &EntityId) -> Result<(), Problem> {
         let Some(pending) =
             self.entities.read(file, self.deadline(), pending_notifications).await?
@@ -342,8 +344,8 @@ impl FileStore {
             let message = NewMessage {
                 sender: sender.clone(),
                 is_new_device,
-                // No automatic approval is needed here. The upload request already added the
-                // recipient to the sender's approved contacts.
+                // Do not add the recipient to the sender's approved contacts here, because the
+                // upload request has already done so.
                 auto_approves_contacts: false,
                 recipient: recipient.clone(),
                 message_id: message_id.clone(),
@@ -388,9 +390,9 @@ impl FileStore {
             self.entities
                 .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
                 .await?;
-            // Look for matching messages again, because some may have been recorded while the file
-            // was being registered. Messages recorded after this point will find the file
-            // themselves.
+            // Look for messages with the file's id again, because such a message may have been
+            // recorded between the first read and the transaction above. Any later message is
+            // matched with the file when that message is recorded.
             recipients = self.entities.read(&entity, self.deadline(), register_op).await?.1;
         }
         match recipients.is_empty() {
@@ -399,9 +401,9 @@ impl FileStore {
         }
     }
 
-    /// Records messages from a sender that uploads files without naming a recipient. Returns the
-    /// uploaded files that have the same id as one of the messages, each with the recipients of
-    /// those messages.
+    /// Records messages from a sender that uploads files without naming a recipient, and matches
+    /// the messages with the sender's files by id. Returns each matched file with the recipients of
+    /// its matching messages.
     pub(super) async fn match_messages(
         &self,
         sender: &DeviceId,
@@ -423,12 +425,12 @@ impl FileStore {
         Ok(files)
     }
 
-    /// Adds each of the recipients to the file, if that recipient's quota has room for it. If the
-    /// file is fully uploaded, also notifies the recipients.
+    /// Adds recipients to a file, skipping any recipient whose quota has no room for the file. If
+    /// the file is fully uploaded, also notifies the recipients.
     ///
     /// # Errors
-    /// Fails if any recipient cannot be added or notified. A retryable error takes precedence over
-    /// a permanent one.
+    /// Fails if any recipient cannot be added or notified. If there are several errors, returns one
+    /// that can be retried in preference to a permanent one.
     pub(super) async fn assign_recipients(
         &self,
         file: &EntityId,
@@ -444,8 +446,8 @@ impl FileStore {
         for recipient in recipients {
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
-                // Skip the quota for newly registered senders, because the file was already counted
-                // toward it during the upload.
+                // Skip the storage quota that applies to newly registered senders. The file was
+                // already counted toward that quota during the upload.
                 is_new_device: false,
                 recipient: Some(recipient.clone()),
                 bytes,
@@ -706,8 +708,9 @@ mod tests {
         let matcher = UploadMatcher::new(store.clone());
         matcher.refresh_senders().await;
         let start = Instant::now();
-        // Address the 2 MiB file to an unregistered device id, whose mailbox quota is too small for
-        // it. This must not delay the small file for carol.
+        // Send the 2 MiB file to an unregistered device id. The file exceeds the quota for
+        // unregistered ids, so it cannot be delivered yet. The small file for carol must still be
+        // delivered without delay.
         matcher.on_message_sent(&alice, (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
         matcher.on_message_sent(&alice, (&uploads[1].0, &device("carol")));

@@ -138,8 +138,9 @@ impl DownloadService {
         Ok(response)
     }
 
-    /// Reads the first chunk before the response starts, so that a lost file gets an error status.
-    /// Returns `None` if the range is empty or the chunk is temporarily unavailable.
+    /// Reads the first chunk of a download before the HTTP response starts, so that the server can
+    /// still return an error status if the file is lost. Returns `None` if the range is empty or
+    /// the chunk is temporarily unavailable.
     async fn read_first_part(
         &self,
         entity: &EntityId,
@@ -156,9 +157,9 @@ impl DownloadService {
         let all_parts = || split_range(Arc::clone(blobs), range.clone());
         let lost_chunks = self.file_store.lost_chunks.list();
         if !lost_chunks.is_empty() {
-            // If an earlier download found a chunk in this range to be lost, read that chunk now.
-            // The request then fails before the response starts, unless an operator has restored
-            // the chunk.
+            // An earlier download may have found that a chunk in this range is lost. Read that
+            // chunk now, so that the request fails with an error status before the response starts.
+            // If an operator has restored the chunk, the read succeeds and the download continues.
             let was_lost =
                 all_parts().find(|(blob, part, _)| lost_chunks.contains(&chunk_id(blob, part)));
             read(was_lost).await?;
@@ -266,8 +267,8 @@ fn content_disposition(name: &str) -> HeaderValue {
     value.expect("a percent-encoded name is ASCII")
 }
 
-/// Identifies the stored chunk in which the byte range `part` begins. Returns the id of the blob
-/// (the stored file data) and the chunk's index in that blob.
+/// Returns the id of the stored chunk that contains the first byte of `part`. The id consists of
+/// the blob's id and the chunk's index in the blob.
 fn chunk_id(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
     (blob.id, blob.locate(part).map_or(0, |(index, _)| index))
 }
@@ -278,7 +279,8 @@ struct Download {
     /// The caller, whose API key must stay valid during the download.
     principal: Principal,
     entity: EntityId,
-    /// The recipient whose download progress is recorded, or `None` if no tracking is needed.
+    /// The recipient for which the downloaded byte ranges are recorded. `None` if this download is
+    /// not recorded.
     recipient: Option<DeviceId>,
     /// File offset at which the response starts.
     start: u64,
@@ -327,8 +329,9 @@ impl Download {
 /// Records the download progress when the response ends.
 impl Drop for Download {
     fn drop(&mut self) {
-        // Record the bytes sent even if the download was aborted. A client that resumes starts at
-        // or before the end of these bytes, so the recorded ranges will have no gap.
+        // Record the byte range that was sent, even if the download was aborted. A client that
+        // resumes the download starts at or before the end of this range. The recorded ranges will
+        // therefore cover the whole file in the end.
         let part = self.start..*self.end.get_mut();
         let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
         let (store, entity) = (self.store.clone(), self.entity.clone());

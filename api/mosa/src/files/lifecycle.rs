@@ -47,7 +47,7 @@ pub(super) enum FileError {
     #[error("file exceeds the maximum size")]
     TooLarge,
     /// The file already has the maximum number of recipients.
-    #[error("file has too many recipients")]
+    #[error("file already has the maximum number of recipients")]
     TooManyRecipients,
     /// The file has expired or was cancelled.
     #[error("file has expired")]
@@ -98,10 +98,12 @@ pub(super) struct UploadProgress {
     pub(super) is_unaddressed: bool,
 }
 
-/// Adds a chunk to the file. `max_ttl` is the longest retention time allowed for the recipient.
+/// Adds a chunk to the file. `max_ttl` is the longest time for which the file may be kept for its
+/// recipient.
 ///
-/// `uploaded` may be `None` for a chunk that is already stored. Returns `None` if the chunk is
-/// acceptable but its blob must be uploaded first.
+/// `uploaded` is the blob that holds the chunk's data. It may be `None` if the chunk is already
+/// stored. If the chunk is new and valid but `uploaded` is `None`, the function returns `None`. The
+/// caller must then upload the blob first.
 pub(super) fn add_chunk(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -235,11 +237,12 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
     Ok(true)
 }
 
-/// Resets the file's expiry timer after a recipient was added. The timer may have been shortened
-/// because all earlier recipients had downloaded the file.
+/// Resets the file's expiry timer after a recipient was added. This is needed because the timer is
+/// shortened once all earlier recipients have downloaded the file.
 ///
-/// If the file already had recipients, a new recipient with a short `max_ttl` leaves the timer
-/// unchanged. An unregistered device id is an example of such a recipient.
+/// A new recipient must not shorten the file's lifetime for earlier recipients. So if the file
+/// already had recipients, the timer is unchanged when `max_ttl` is less than the file's remaining
+/// lifetime. For example, `max_ttl` is short for an unregistered device id.
 fn extend_expiry(
     txn: &mut Transaction<'_>,
     file: &FileRow,
@@ -278,11 +281,11 @@ pub(super) fn find_new_recipients(
     Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
 }
 
-/// Adds recipients to a file because its sender sent them a message whose id equals the file's
-/// upload id.
+/// Adds recipients to a file. These are the devices to which the file's sender sent a message with
+/// the file's upload id.
 ///
-/// Each recipient is given with the longest time for which data may be kept for it. Once the file
-/// has `MAX_RECIPIENTS`, further recipients are ignored.
+/// Each item of `recipients` is a device and the longest time for which data may be kept for that
+/// device. Once the file has `MAX_RECIPIENTS` recipients, further devices are ignored.
 pub(super) fn add_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[(DeviceId, Duration)],
@@ -306,8 +309,8 @@ pub(super) fn add_recipients(
     Ok(())
 }
 
-/// Removes a recipient from the file because that recipient refuses messages from the file's
-/// sender. If no recipient remains, the file expires early.
+/// Removes a recipient from the file. Called when the recipient does not accept messages from the
+/// file's sender. If the file has no other recipient, the file expires early.
 pub(super) fn remove_rejecting_recipient(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
@@ -394,8 +397,10 @@ pub(super) fn mark_notified(
     Ok(())
 }
 
-/// Returns the indexes of up to 100 missing chunks. `last` is the index of the final chunk. If it
-/// equals `total_chunks`, the client numbers chunks from 1.
+/// Returns the indexes of up to 100 chunks of the file that have not been uploaded.
+///
+/// `last` is the index of the file's final chunk. If `last` equals `total_chunks`, the client
+/// numbers chunks from 1, and otherwise from 0.
 pub(super) fn missing_chunks(
     txn: &mut Transaction<'_>,
     total_chunks: u32,
@@ -591,8 +596,8 @@ mod tests {
         file.transact(op).map(|(progress, change)| (progress.unwrap(), change))
     }
 
-    /// Marks the file's remaining recipients as notified. Returns the name of each, with the JSON
-    /// fields of its notification message.
+    /// Marks all recipients of the file as notified. For each newly notified recipient, returns the
+    /// device id and the JSON fields of the notification message.
     fn notify_recipients(file: &mut TestEntity) -> Vec<(String, String)> {
         let Some(pending) = file.transact(pending_notifications).unwrap().0 else {
             return Vec::new();

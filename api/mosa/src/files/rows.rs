@@ -29,7 +29,7 @@ pub(super) struct FileRow {
     pub(super) name: String,
     /// Media type provided by the sender, or empty if there is none.
     pub(super) mime: String,
-    /// Priority of the message that notifies recipients of the file.
+    /// Priority of the message that announces this file to its recipients.
     pub(super) priority: Priority,
     /// Expiry time of the file in milliseconds, measured by the shard's replicated clock. That
     /// clock does not follow jumps of the wall clock.

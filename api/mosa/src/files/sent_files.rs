@@ -64,8 +64,8 @@ impl SentFiles {
         Ok(None)
     }
 
-    /// Cancels a complete or partial file for a recipient that has not received its notification
-    /// yet.
+    /// Cancels the delivery of a file to one recipient, even if the upload is incomplete. This
+    /// works only until the recipient has received the message that announces the file.
     pub(crate) async fn cancel_file(
         &self,
         message: &MessageRef,
@@ -87,8 +87,8 @@ impl SentFiles {
                 let (idempotency_key, deadline) =
                     (self.entities.new_idempotency_key(), self.timeout.deadline());
                 if self.entities.transact(&file, idempotency_key, deadline, op).await? {
-                    // Cancel the message that announces the file a second time. An upload may have
-                    // sent that message after the first cancellation.
+                    // Repeat the cancellation of the message that announces the file. A concurrent
+                    // upload may have sent that message after the first cancellation.
                     cancel().await?;
                     status = Some(MessageStatus::Cancelled);
                 }

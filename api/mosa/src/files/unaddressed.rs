@@ -30,8 +30,8 @@ const SENDER_UPLOADS_KIND: EntityKind = EntityKind(17);
 /// Maximum size of the list of devices that upload files without naming a recipient. When the list
 /// is full, the oldest entry is evicted. That device is listed again on its next upload.
 const MAX_LISTED_SENDERS: usize = 4_096;
-/// Minimum time, in milliseconds, between updates of a device's entry in the list of devices that
-/// upload files without naming a recipient.
+/// The cluster keeps a list of the devices that upload files without naming a recipient. This is
+/// the minimum time, in milliseconds, between two updates of one device's entry in that list.
 const RELIST_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Maximum number of files without a recipient that are remembered per sender. The same limit
 /// applies separately to the sender's recent messages. At the limit, the oldest entry is evicted.
@@ -45,8 +45,8 @@ const SENDER_RANGE: [&str; 2] = ["", "g"];
 /// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
 /// '/'.
 const FILE_RANGE: [&str; 2] = ["f/", "f0"];
-/// Key range of the rows that store a sender's recent messages. [`RecipientCipher`] derives each
-/// row key from the id of the file that would match the message.
+/// Key range of the rows that store a sender's recent messages. To build a row key, a file id is
+/// derived from the message id, and [`RecipientCipher`] then hashes that file id.
 const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 
 /// Time at which a file, message or sender was stored for matching files with messages, in
@@ -67,8 +67,9 @@ struct SentMessageRow {
 }
 impl Row for SentMessageRow {}
 
-/// Encrypts the stored recipient of a message. The key is derived from the id of the file that
-/// would match the message. That file id is not stored anywhere until the file is uploaded.
+/// Encrypts a message's recipient before the recipient is stored. The encryption key is derived
+/// from a file id, which is in turn derived from the message id. The file id is stored only once
+/// that file is uploaded, so the recipient is unreadable until then.
 struct RecipientCipher([u8; 32]);
 
 impl RecipientCipher {
@@ -79,8 +80,8 @@ impl RecipientCipher {
         ))
     }
 
-    /// Returns the range of row keys that holds the messages with the same id as this cipher's
-    /// file.
+    /// Returns the key range of the rows that store the matching messages for one file. The file is
+    /// the one for which this cipher was created.
     fn key_range(&self) -> [String; 2] {
         let prefix = blake3::keyed_hash(&self.0, b"").to_hex();
         [
@@ -123,9 +124,11 @@ impl RecipientCipher {
     }
 }
 
-/// Internal message without content, which has two uses. Sent to the list of devices that upload
-/// files without a recipient, it adds a device. As a timer message, it deletes the rows of an
-/// inactive device.
+/// Internal message without content. Its meaning depends on the entity that receives it:
+///
+/// - The list of devices that upload files without a recipient adds the sending device.
+/// - A device's own entity receives it from a timer when the device is inactive, and deletes its
+///   rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Signal;
 impl Row for Signal {}
@@ -153,8 +156,9 @@ pub(super) fn list_senders(txn: &mut Transaction<'_>) -> Result<Vec<String>, Txn
     Ok(entries.into_iter().map(|(key, _)| key).collect())
 }
 
-/// Remembers a file that was uploaded without a recipient. Returns whether the file is new, and the
-/// recipients of the sender's messages that have the same id.
+/// Remembers a file that was uploaded without a recipient. Returns two values: whether the file is
+/// new, and the recipients found for it. These are the devices to which the sender sent a message
+/// with the file's upload id.
 pub(super) fn register_file(
     txn: &mut Transaction<'_>,
     file: &str,
@@ -180,10 +184,11 @@ pub(super) fn register_file(
     Ok((is_new, recipients.collect::<Result<_, _>>()?))
 }
 
-/// Remembers sent messages, so that files uploaded without a recipient can be matched with them.
-/// Each message is given as the id that its file would have, and its recipient.
+/// Remembers sent messages, so that files uploaded without a recipient can be matched with the
+/// messages by id. Each item of `messages` holds the file id derived from the message id, and the
+/// message's recipient.
 ///
-/// Returns the indexes of the messages whose file is already known.
+/// Returns the indexes of the messages for which a matching file has already been uploaded.
 pub(super) fn record_messages(
     txn: &mut Transaction<'_>,
     messages: &[(String, DeviceId)],

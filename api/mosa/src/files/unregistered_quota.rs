@@ -21,12 +21,12 @@ use super::chunk_store::FileStore;
 /// Kind of the stored entities that each list the files waiting for one unregistered device id. The
 /// entity key is a keyed hash of the device id, so it does not reveal the id.
 const UNREGISTERED_QUOTA_KIND: EntityKind = EntityKind(19);
-/// Maximum number of files that may wait for one unregistered device id. All of them are listed in
-/// one row, which then has about one sixth of the maximum row size.
+/// Maximum number of files that may wait for a device id that is not registered yet. A single row
+/// lists all these files. At this limit, the row uses about one sixth of the maximum row size.
 const MAX_FILES: usize = 256;
-/// Maximum number of times that a file's quota check is repeated because other files for the same
-/// recipient were added concurrently. It equals the default number of messages that may wait for an
-/// unregistered device id.
+/// Maximum number of attempts to count a file toward the quota of an unregistered recipient. An
+/// attempt is repeated if another file for the same recipient was added concurrently. The value
+/// equals the default number of messages that may wait for an unregistered device id.
 const MAX_ATTEMPTS: usize = 32;
 
 /// Sizes in bytes, by file id, of the files that count toward the quota of one unregistered device
@@ -35,15 +35,16 @@ const MAX_ATTEMPTS: usize = 32;
 struct ChargedFiles(BTreeMap<String, u64>);
 impl Row for ChargedFiles {}
 
-/// Timer message that releases the quota used by the file with this id.
+/// Timer message that stops counting a file toward the quota of its unregistered recipient. Holds
+/// the file id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileExpired(String);
 impl Row for FileExpired {}
 
-/// Counts a file toward its unregistered recipient's quota for the `retention` period.
+/// Counts a file toward the quota of its unregistered recipient, for the duration of `retention`.
 ///
-/// `checked` is the list of files that the caller used to check the quota. If another file has been
-/// added since then, returns `false` and changes nothing.
+/// `checked` lists the recipient's files as the caller saw them when it checked the quota. If
+/// another file has been added since that check, the function returns `false` and changes nothing.
 fn try_charge(
     txn: &mut Transaction<'_>,
     (file, bytes): (&str, u64),
@@ -70,8 +71,8 @@ fn release(txn: &mut Transaction<'_>, file: &str) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Timer handler that stops counting an expired file toward the quota of its unregistered
-/// recipient.
+/// Timer handler for the file quota of an unregistered device id. When a file expires, the handler
+/// stops counting the file toward that quota.
 pub(crate) struct UnregisteredQuota;
 
 impl EntityHandler for UnregisteredQuota {
@@ -90,11 +91,13 @@ impl EntityHandler for UnregisteredQuota {
 }
 
 impl FileStore {
-    /// If the recipient's device id is not registered, counts a fully uploaded file toward that
-    /// recipient's quota for up to `ttl`. A cancelled file still counts until then.
+    /// Counts a fully uploaded file toward its recipient's quota, for at most `ttl`. Does nothing
+    /// if the recipient's device id is registered. Cancelling the file does not free the quota
+    /// early.
     ///
     /// # Errors
-    /// Returns the same error as for a message that exceeds the mailbox quota.
+    /// If the quota is exceeded, returns the same error as for a message that exceeds the mailbox
+    /// quota.
     pub(super) async fn charge_unregistered_quota(
         &self,
         file: &EntityId,
@@ -152,7 +155,10 @@ mod tests {
             entity.transact(|txn| try_charge(txn, file, checked, Duration::from_secs(1))).unwrap().0
         };
         assert!(charge(("a", 10), &empty) && charge(("a", 10), &empty));
-        assert!(!charge(("b", 5), &empty), "a charge based on a stale quota check should fail");
+        assert!(
+            !charge(("b", 5), &empty),
+            "counting a file should fail if another file was added after the quota check"
+        );
         assert!(charge(("b", 5), &single));
         for (file, remaining) in [("b", Some(single)), ("a", None)] {
             entity.transact(|txn| release(txn, file)).unwrap();

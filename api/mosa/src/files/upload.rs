@@ -148,8 +148,9 @@ impl UploadService {
         let chunk = IncomingChunk {
             sender,
             is_new_device,
-            // The message that announces the file gets the file id as its message id. It cannot use
-            // the upload id, because the sender may send its own message with that id.
+            // Use the file id as the id of the message that announces the file. The upload id
+            // cannot be used for this, because the sender may send a separate message with the
+            // upload id.
             message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
             upload_id,
             total_chunks,

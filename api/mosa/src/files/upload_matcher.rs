@@ -1,12 +1,12 @@
-//! Finds the recipients of files that were uploaded without one.
+//! Finds the recipients of files that were uploaded without a recipient.
 //!
 //! A standard MOSA client uploads a file's chunks and sends a message with the same id, in either
 //! order. The message's recipient also receives the file.
 //!
-//! The cluster records messages for this purpose ([`super::unaddressed`]) only if their sender is
-//! known to upload such files, so other messages cost nothing extra. Each node also keeps the
-//! recent messages of other senders in memory, because such a sender may start an upload a moment
-//! later.
+//! To match files with messages, the cluster records sent messages (see [`super::unaddressed`]). It
+//! does so only for senders that are known to upload files without a recipient, so all other
+//! messages cost nothing extra. Any other sender may start its first such upload a moment later.
+//! Each node therefore keeps the recent messages of those senders in memory.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -32,8 +32,8 @@ use super::{
 /// Maximum number and age of the recent messages that a node buffers.
 const MAX_RECENT_MESSAGES: usize = 16 * 1024;
 const RECENT_MESSAGE_TTL: Duration = Duration::from_secs(10 * 60);
-/// Total time for which the node retries giving a file to the recipient of the message with the
-/// same id. The next two constants are the initial and maximum delay between attempts.
+/// Total time for which the node retries adding a recipient to a file that was uploaded without
+/// one. `INITIAL_BACKOFF` and `MAX_BACKOFF` are the initial and maximum delay between attempts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -51,8 +51,8 @@ pub(super) fn chunked_file_id(
 /// A buffered message: its sender, its id and recipient, and its arrival time.
 type RecentMessage = (DeviceId, (MessageId, DeviceId), Instant);
 
-/// Gives files that were uploaded without a recipient to the recipient of the message with the same
-/// id. Each node has one instance.
+/// Finds the recipient of each file that was uploaded without a recipient. The file goes to the
+/// device to which the sender sent a message with the same id. Each node has one instance.
 pub(crate) struct UploadMatcher {
     store: FileStore,
     /// Hashed ids of the devices that are known to upload files without naming a recipient.
@@ -150,7 +150,10 @@ where
                 if problem.retry_after_seconds().is_none() || Instant::now() >= deadline =>
             {
                 let code = problem.code().as_str();
-                tracing::debug!(code, "failed to assign file to the recipient of its message");
+                tracing::debug!(
+                    code,
+                    "failed to add a message's recipient to the uploaded file with the same id"
+                );
                 return None;
             }
             Err(_) => tokio::time::sleep(backoff).await,
@@ -175,8 +178,9 @@ impl UploadMatcher {
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        // Hold the `tracked_senders` lock until the message is in `recent`. Otherwise, a concurrent
-        // `refresh_senders` could add the sender without seeing this message.
+        // Hold the `tracked_senders` lock until the message has been added to `recent`. Otherwise,
+        // a concurrent `refresh_senders` could start tracking this sender in between, and the
+        // message would never be matched with a file.
         let tracked_senders = self.tracked_senders.lock();
         if !tracked_senders.is_empty() && tracked_senders.contains(&sender_key(sender.as_str())) {
             return self.pending.add(&self.store, sender, (message_id, recipient));
@@ -188,15 +192,15 @@ impl UploadMatcher {
         recent.push_back((sender.clone(), (message_id.clone(), recipient.clone()), Instant::now()));
     }
 
-    /// Reloads the list of devices that upload files without naming a recipient. The recent
-    /// messages of each newly listed device are then matched with its files.
+    /// Reloads the list of devices that upload files without naming a recipient. For each device
+    /// that is new in the list, matches the device's recent messages with its uploaded files.
     pub(crate) async fn refresh_senders(&self) {
         let store = &self.store;
         let current: HashSet<String> = loop {
             match store.entities.read(&sender_list_entity(), store.deadline(), list_senders).await {
                 Ok(names) => break names.into_iter().collect(),
-                // Retry until the sender list has been read. This function runs only when the list
-                // changes, so giving up could leave the node with an outdated list.
+                // Retry until the list of senders has been read. This function is not called again
+                // until the list changes, so without retries the node could keep an outdated list.
                 Err(_) => tokio::time::sleep(INITIAL_BACKOFF).await,
             }
         };

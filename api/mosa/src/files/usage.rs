@@ -11,8 +11,8 @@ use super::rows::{self, FILE_USAGE_KIND, FileExpired, UsageUpdate};
 
 /// Maximum number of stored files per sender.
 pub(super) const MAX_FILES_PER_SENDER: u64 = 10_000;
-/// Maximum number of a banned device's files deleted per transaction. Each file costs one entity
-/// message and one row deletion.
+/// Maximum number of files that one transaction deletes when their sender is banned. For each file,
+/// the transaction sends one internal message and deletes one row.
 pub(super) const DROP_BATCH_SIZE: usize = 400;
 
 /// Row key of the counter of stored bytes.
@@ -39,8 +39,9 @@ pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnErr
     Ok((counter(BYTES_KEY)?, counter(COUNT_KEY)?))
 }
 
-/// Sets or clears the device's ban flag. A ban also deletes one batch of files and returns their
-/// number, so repeat the call until none are left.
+/// Sets or clears the device's ban flag. Setting the flag also deletes one batch of the device's
+/// files. Returns the number of deleted files. To delete all files, repeat the call until none are
+/// left.
 pub(super) fn set_banned(txn: &mut Transaction<'_>, is_banned: bool) -> Result<usize, TxnError> {
     if !is_banned {
         txn.delete(BANNED_KEY);

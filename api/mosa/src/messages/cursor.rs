@@ -63,7 +63,8 @@ mod tests {
         assert_eq!(cursor.encode(), "60.1.21.1.3");
         assert!(
             cursor.advance(Priority::Normal, 5, 61),
-            "a reused sequence number should count as new after a restore from backup"
+            "a message accepted later should count as new even if its sequence number repeats, \
+             as after a restore from backup"
         );
         assert_eq!(cursor.encode(), "61.1.5.1.3");
         for invalid in ["", "1.2.3.4", "1.2.3.4.5.6", "a.b.c.d.e", "-1.0.0.0.0"] {

@@ -177,8 +177,9 @@ impl MessageService {
                 return Ok(messages);
             }
             if options.after.is_none() {
-                // The next read starts again at the front of the mailbox. Reading one message is
-                // enough to see whether a message with a higher priority has arrived.
+                // The next read starts again at the front of the mailbox, only to check whether a
+                // message with a higher priority has arrived. Such a message would come first, so
+                // read just one message.
                 options.limit = 1;
             }
         }
@@ -214,7 +215,8 @@ impl MessageService {
         status_response(ctx, status)
     }
 
-    /// Cancels a message, and any file with the same id, if it has not been delivered yet.
+    /// Cancels a message that has not been delivered yet. Also cancels any undelivered file that
+    /// has the same id as the message.
     pub(crate) async fn cancel_message(
         &self,
         ctx: &mut RequestContext,

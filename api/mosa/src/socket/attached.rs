@@ -19,21 +19,21 @@ use super::send_queue::{AttachedDevice, SendQueue, StalledDevice};
 
 /// Maximum number of devices attached to one connection, enough for a village on one uplink.
 pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
-/// Limit on the messages and bytes that may wait to be written for each device on a shared
-/// WebSocket connection. The limit is small so that one device's backlog does not delay the other
-/// devices.
+/// Limit on the unwritten messages and bytes for each device on a shared WebSocket connection. The
+/// limit is small, so that a device with many waiting messages does not delay the other devices.
 const ATTACHED_WINDOW: DeliveryWindow = DeliveryWindow { messages: 16, bytes: 64 * 1024 };
 /// Estimated memory use of one attached device, in bytes.
 const ATTACHMENT_BYTES: usize = 2 * 1024;
 /// Estimated memory use of tracking one unacknowledged message, in bytes.
 const UNACKED_ENTRY_BYTES: usize = 192;
-/// How delivery restarts for devices that were paused by a full send queue: the number of devices
-/// per batch, and the delay between batches.
+/// Batch size (in devices) and delay between batches for restarting message delivery. Delivery to a
+/// device is paused when the connection's send queue is full.
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
 /// Minimum time for which delivery pauses when the memory budget for clients is exhausted.
 const MEMORY_PRESSURE_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Sink that forwards an attached device's messages to the connection's send queue.
+/// Receives messages from the cluster for one device on a shared WebSocket connection, and adds
+/// them to the connection's send queue.
 struct AttachedSink {
     attached: Arc<AttachedDevice>,
     send_queue: Arc<SendQueue>,
@@ -73,21 +73,22 @@ struct AttachmentState {
 /// The devices attached to one WebSocket connection.
 pub(super) struct AttachedDevices {
     devices: HashMap<DeviceId, AttachmentState>,
-    /// Memory reservation for the attachments and the deferred frame.
+    /// Memory reserved for the state of the devices that share this connection, and for the frame
+    /// in `deferred`.
     reservation: MemoryReservation,
-    /// Mailbox session and position of each message that is in the send buffer but not yet written
-    /// to the socket.
+    /// The messages that are in the send buffer but not yet written to the socket. Each entry holds
+    /// the recipient's mailbox session, and the message's priority and sequence number.
     unwritten: Vec<(Arc<dyn Session>, (Priority, u64))>,
     /// Number of `attach` requests in progress.
     pub(super) pending_attaches: usize,
-    /// A frame received while `attach` requests were in progress. It is deferred because it may
-    /// refer to those devices.
+    /// A client frame that arrived while `attach` requests were in progress. The frame waits until
+    /// those requests finish, because it may refer to a device that is being attached.
     deferred: Option<Box<str>>,
     /// Lock that keeps messages in order while a bandwidth limit delays them. This lock is for the
     /// device that opened the connection.
     send_lock: SendLock,
     /// Devices on this connection that have sent a message since `window_start`. The set is cleared
-    /// after each `ACTIVITY_WINDOW`.
+    /// at intervals of `ACTIVITY_WINDOW`.
     active_senders: HashSet<Option<DeviceId>>,
     window_start: Option<Instant>,
     previous_active_count: usize,
@@ -138,8 +139,8 @@ impl AttachedDevices {
         self.deferred.is_some()
     }
 
-    /// Removes and returns the client frame that was waiting for `attach` requests to finish.
-    /// Returns `None` while any such request is still in progress.
+    /// Removes and returns the client frame whose processing was postponed while devices were
+    /// joining the connection. Returns `None` if an `attach` request is still in progress.
     pub(super) fn take_deferred(&mut self) -> Option<Box<str>> {
         let text = if self.pending_attaches == 0 { self.deferred.take() } else { None };
         self.reservation.shrink(text.as_ref().map_or(0, |text| text.len()));
@@ -157,8 +158,9 @@ impl AttachedDevices {
         self.devices.get(&DeviceId::new(device).ok()?).map(|state| &state.attachment)
     }
 
-    /// Returns the identity and mailbox session for `attached`. Returns `None` if that device has
-    /// left the connection, or has joined it again since `attached` was created.
+    /// Returns the identity and mailbox session of a device on this shared connection. Returns
+    /// `None` if `attached` is outdated, because the device has since left the connection or joined
+    /// it again.
     pub(super) fn current_attachment(&self, attached: &Arc<AttachedDevice>) -> Option<&Attachment> {
         let attachment = &self.devices.get(attached.device())?.attachment;
         Arc::ptr_eq(&attachment.attached, attached).then_some(attachment)

@@ -15,9 +15,9 @@ use crate::wire::{fields::JsonObject, message::write_json_string};
 pub(super) enum AuthMethod {
     /// An API key that the cluster has verified.
     ApiKey,
-    /// A short-lived token (resume ticket) that the client received when its previous node drained.
-    /// The client's frames wait until the cluster has verified the API key for which the token was
-    /// issued.
+    /// A resume ticket: a short-lived token for reconnecting, which a node gives to its clients
+    /// when it drains. Each ticket is issued for an API key. The client's frames are not processed
+    /// until the cluster has verified that API key.
     Ticket,
 }
 

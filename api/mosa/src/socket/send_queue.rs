@@ -25,16 +25,17 @@ const MAX_QUEUED_ITEMS: usize = 2048;
 /// Maximum number of queued ephemeral frames. They have a separate limit so that they cannot cause
 /// a slow client to be disconnected.
 const MAX_EPHEMERAL_FRAMES: usize = 1024;
-/// Maximum bytes of queued ephemeral frames, about 0.5 s of audio and video signaling. Older frames
-/// would be useless.
+/// Maximum total size of the queued real-time (ephemeral) frames, in bytes. This holds about 0.5 s
+/// of audio and video signaling. A larger queue would not help, because older frames are useless.
 const MAX_EPHEMERAL_BYTES: usize = 256 * 1024;
 /// Estimated memory use of a queued message in addition to its content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// Estimated memory use of a queued range of skipped sequence numbers, in bytes.
 const SKIPPED_BYTES: usize = 64;
 
-/// Maximum bytes queued for all devices that have joined a shared connection, in total. A slow
-/// shared connection therefore buffers no more than a connection with a single device.
+/// Maximum total bytes in the send queue for all devices that have joined a shared connection. With
+/// this limit, a slow shared connection buffers no more data than a connection with a single
+/// device.
 const MAX_ATTACHED_BYTES: usize = 1024 * 1024;
 
 /// An item waiting to be written to the socket.
@@ -46,9 +47,9 @@ pub(super) enum QueueItem {
     Ephemeral(Bytes),
 }
 
-/// An item from the send queue, with the attached device that will receive it. The device is `None`
-/// for items for the device that opened the connection, and for real-time frames that are never
-/// stored.
+/// An item from the send queue, with the device on the shared connection that will receive it. The
+/// device is `None` in two cases: the item goes to the device that opened the connection, or the
+/// item is a real-time frame.
 type AddressedItem = (Option<Arc<AttachedDevice>>, QueueItem);
 
 impl QueueItem {
@@ -124,8 +125,8 @@ struct FairQueue {
     /// Number of items queued for the connection's own device.
     own_count: usize,
     last_was_own: bool,
-    /// One queue for each device that has joined this shared connection and has items waiting. The
-    /// queues take turns in this order.
+    /// One queue for each device that has joined this shared connection and has items waiting.
+    /// Items are taken from these queues in round-robin order.
     attached_queues: VecDeque<(Arc<AttachedDevice>, PriorityQueues)>,
     attached_bytes: usize,
     stalled: Vec<StalledDevice>,
@@ -169,8 +170,9 @@ impl FairQueue {
     /// error.
     fn try_push(&mut self, attached: Option<&Arc<AttachedDevice>>, push: Push) -> Result<(), Push> {
         if let Push::Ephemeral(frame) = push {
-            // On a shared connection, one attached device may fill only half of the space for
-            // real-time frames, so that the voice and video calls of other devices can continue.
+            // A device that has joined a shared connection may use only half of the queue space for
+            // real-time frames. The other half keeps the voice and video calls of the other devices
+            // working.
             let is_same_device = |(owner, _): &&(Option<Arc<AttachedDevice>>, Bytes)| {
                 owner.as_ref().map(Arc::as_ptr) == attached.map(Arc::as_ptr)
             };
@@ -297,8 +299,8 @@ impl SendQueue {
             .unwrap_or_default()
     }
 
-    /// Removes and returns the attached devices whose message delivery was paused because the send
-    /// queue was full.
+    /// Returns the devices on this shared connection whose message delivery was paused because the
+    /// send queue was full. Also clears the list of those devices.
     pub(super) fn take_stalled(&self) -> Vec<StalledDevice> {
         let mut state = self.state.lock();
         state
@@ -333,8 +335,9 @@ impl SendQueue {
         push: Push,
     ) -> Result<(), Push> {
         let result = self.state.lock().try_push(attached, push);
-        // Wake the connection when items were queued. Also wake it when items for an attached
-        // device were rejected, because the connection must restart that device's delivery later.
+        // Wake the connection's task in two cases. If items were queued, the task must write them.
+        // If items for a device on a shared connection were rejected, the task must restart
+        // delivery to that device later.
         if result.is_ok() || attached.is_some() {
             self.waker.wake();
         }

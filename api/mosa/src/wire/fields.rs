@@ -13,8 +13,8 @@ use heliograph_server::{FieldError, Problem, exact_integer};
 
 use crate::codes;
 
-/// Last segment of the URL path `contacts/policy`. It takes the place of a contact's device id, and
-/// selects the rule for which senders a device accepts by default.
+/// Last segment of the URL path `contacts/policy`. That route sets which senders a device accepts
+/// by default. In all other `contacts/…` paths, the last segment is a device id.
 pub(crate) const POLICY_PATH_SEGMENT: &str = "policy";
 
 /// Maximum number of fields in a JSON object. Phones typically send fewer than 10.
@@ -189,8 +189,8 @@ pub(crate) fn parse_device_id(name: &'static str, text: &str) -> Result<DeviceId
 
 /// Parses a message id chosen by a sender, and reports errors against the field `name`.
 pub(crate) fn parse_message_id(name: &'static str, text: &str) -> Result<MessageId, FieldError> {
-    // Limit the sender's message id to less than `MessageId` allows, because the mailbox may append
-    // a suffix to make the id unique.
+    // The mailbox may append a suffix to a message id to make the id unique. To leave room for that
+    // suffix, apply a lower length limit here than `MessageId` does.
     if text.len() > MAX_MESSAGE_ID_BYTES {
         return Err(id_error(name, IdError::TooLong { max_bytes: MAX_MESSAGE_ID_BYTES }));
     }

@@ -100,14 +100,16 @@ async fn attach_with_invalid_key_is_rejected() {
         uplink.send(&frame).await;
         let error = uplink.next_json().await;
         assert_eq!((&error["type"], &error["code"]), (&json!("error"), &json!(code)));
-        // The error repeats the `device_id` of the `attach` frame. If the frame has none, a valid
-        // API key's owner is named instead.
+        // Check the `device_id` field of the error. It must equal the `device_id` of the `attach`
+        // frame. If the frame has no `device_id` but has a valid API key, the error must name the
+        // key's owner.
         let key_owner =
             if code == "already_authenticated" { "gateway".into() } else { Value::Null };
         assert_eq!(error["device_id"], *frame.get("device_id").unwrap_or(&key_owner));
     }
-    // Attaching anna has failed. A frame that names her as sender must be rejected, not sent in the
-    // name of the device that opened the connection.
+    // anna is not attached to the connection, because all attempts above failed. The server must
+    // reject a frame that names her as the sender. It must not send the message as the device that
+    // opened the connection.
     uplink.send(&with_sender("anna", message("gateway", "m1"))).await;
     assert_eq!(uplink.next_json().await["code"], "not_attached");
 }
@@ -141,7 +143,8 @@ async fn full_send_queue_applies_backpressure_without_loss() {
     };
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;
     let mut sent = 0;
-    // The recipient's connection is not read until the server's send queue is full.
+    // Send large messages to anna without reading from her connection, until the server's send
+    // queue is full.
     while server.relay.sessions("anna")[0].deferred.lock().is_empty() {
         carla.send(&large(sent)).await;
         assert_eq!(carla.next_json().await["type"], "accepted");

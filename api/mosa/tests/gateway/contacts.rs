@@ -145,7 +145,8 @@ async fn requested_receipt_arrives_after_acknowledgement() {
         (&reported["receipt_for"], &reported["status"]),
         (&json!("m\"1"), &json!("acknowledged"))
     );
-    // A client cannot forge a receipt: `"type": "receipt"` is delivered as an ordinary message.
+    // Check that a client cannot forge a delivery receipt. The server must deliver a message with
+    // `"type": "receipt"` as an ordinary message.
     let body =
         json!({"recipient_id": "alice", "message_id": "m2", "content": "aGk=", "type": "receipt"});
     assert_eq!(bob.execute(post("/api/v1/messages/send", &body)).await.status, 202);

@@ -85,8 +85,8 @@ async fn resumed_connection_waits_for_key_verification() {
     let (mut late, _) = connect_with_auth(&server, json!({ "ticket": second })).await;
     late.send(&message_frame("carol", "late")).await;
     drop(guard);
-    // Both clients sent a message while the verification of their API key was paused. They get
-    // their responses now that the verification has finished.
+    // Both clients sent a message while the test blocked the verification of their API key. The
+    // verification can now finish, so both clients must get a response.
     assert_eq!(ws.next_json().await["message_id"], "early");
     assert_eq!(late.next_json().await["message_id"], "late");
     let guard = server.relay.verify_gate.clone().write_owned().await;

@@ -230,8 +230,8 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
         (&json!("receipt"), &json!("m"))
     );
 
-    // alice sends a second file, which bob does not receive, and uploads half of a third file. She
-    // can cancel both.
+    // alice sends a second file, which bob does not fetch. She also uploads half of a third file.
+    // Check that she can cancel both files.
     photo["message_id"] = "n".into();
     post(SEND, &photo).bearer(&alice).send(server.address).await;
     let mut part = chunk(0, 2, b"half a film");

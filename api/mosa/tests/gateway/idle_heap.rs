@@ -1,7 +1,8 @@
 //! Checks how many bytes the server allocates on the heap for each idle connection.
 //!
-//! The number of bytes is the same on every machine, so the test detects any increase. The test in
-//! `idle_rss.rs` also includes the overhead of the allocator and the operating system.
+//! The number of bytes is the same on every machine, so the test detects any increase. A separate
+//! test in `idle_rss.rs` measures resident memory, which includes the overhead of the allocator and
+//! the operating system.
 
 use std::{
     io::{Read, Write},
@@ -127,10 +128,11 @@ fn idle_tls_connection_stays_within_heap_budget() {
     );
 }
 
-/// Maximum heap bytes for an idle connection without TLS. `docs/benchmarks.md` allows 4 kB. This
-/// limit is 700 bytes lower, because the in-memory relay in this test lacks the real cluster's
-/// per-connection state.
+/// Maximum heap bytes for an idle connection without TLS. The budget in `docs/benchmarks.md` is 4
+/// kB. 700 bytes of that budget are for the state that a real cluster keeps per connection. They
+/// are subtracted here, because this test uses an in-memory relay.
 const MAX_PLAIN_BYTES: i64 = 3_300;
-/// Heap budget of an idle TLS connection: 12 kB minus 700 bytes for cluster state. The rustls read
-/// buffer takes 4,096 bytes of the budget.
+/// Maximum heap bytes for an idle TLS connection. The budget is 12 kB, minus 700 bytes for the
+/// state that a real cluster would keep per connection. The rustls read buffer alone takes 4,096
+/// bytes.
 const MAX_TLS_BYTES: i64 = 11_300;

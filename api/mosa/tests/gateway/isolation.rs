@@ -52,8 +52,9 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     for _ in 0..2 * MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
         streams.push(send_incomplete_body(&server, &alice).await);
     }
-    // The earlier unfinished requests hold much of the server's memory. The last request needs more
-    // than its share of the rest, so it is rejected.
+    // The earlier unfinished requests hold much of the server's memory. One request may use only a
+    // part of the remaining memory. The last request needs more than that, so the server must
+    // reject it.
     let last = streams.last_mut().unwrap();
     let response = with_timeout(read_response(last)).await.unwrap();
     assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
@@ -84,8 +85,9 @@ async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
     while rejected == 0 {
         let mut socket = RawWsClient::open(server.address, &alice).await;
         socket.send_first_fragment(Opcode::Text, part.as_bytes()).await;
-        // Send two Pings and wait for each response. By then, the server has either buffered the
-        // unfinished message or closed the connection.
+        // Send two Pings and wait for the response to each, so that the server has time to process
+        // the unfinished message. Afterward, the server has either buffered the message or closed
+        // the connection.
         for _ in 0..2 {
             if socket.try_send(Opcode::Ping, b"?").await
                 && let WsEvent::Close(code) = socket.next().await
@@ -117,8 +119,8 @@ async fn body_timeout_extends_with_received_bytes() {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let (first, rest) = bytes.split_at(bytes.len() - 100);
         stream.write_all(first).await.unwrap();
-        // Pause for longer than `body_timeout`. The request must still succeed, because the 8 KB
-        // already sent extend the timeout by much more than this pause.
+        // Pause for longer than `body_timeout`. The request must still succeed, because received
+        // bytes extend the timeout. The 8 KB sent so far extend it by much more than this pause.
         tokio::time::sleep(Duration::from_millis(500)).await;
         stream.write_all(rest).await.unwrap();
         assert_eq!(read_response(&mut stream).await.unwrap().status, 202);

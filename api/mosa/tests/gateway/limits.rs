@@ -181,8 +181,8 @@ async fn stalled_reader_is_disconnected() {
         for _ in 0..8 {
             stream.write_all(&request).await.unwrap();
         }
-        // 8 responses of 3 MB overflow the socket buffers, so only the write timeout can end the
-        // connection.
+        // The client never reads, and 8 responses of 3 MB do not fit in the socket buffers. The
+        // server's write therefore blocks. Wait until the write timeout closes the connection.
         server
             .relay
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) > 0)

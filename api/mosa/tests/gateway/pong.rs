@@ -50,8 +50,8 @@ async fn pong_is_final_only_for_messages_accepted_after_the_grace_period() {
     read_message_and_ping(&mut socket, "backlog").await;
     tokio::time::sleep(2 * GRACE).await;
     send_to_bob(&server, "late").await;
-    // Send one Pong after `pong_grace` has passed. It confirms both messages, but only the message
-    // accepted after that period is deleted.
+    // The `pong_grace` period has passed. Send one Pong, which confirms both messages. The server
+    // must delete only the message "late", because it arrived after that period.
     let nonce = read_message_and_ping(&mut socket, "late").await;
     socket.send(Opcode::Pong, &nonce).await;
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;

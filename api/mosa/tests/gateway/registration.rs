@@ -149,13 +149,15 @@ async fn first_api_key_use_binds_id_until_signed_registration() {
         "the unused API key should be revoked, because another client may hold it"
     );
     assert_eq!(register(&server, &alice).await, rejected("device_taken"));
-    // Anyone who knows a public key can register with it without a signature. A signed registration
-    // therefore revokes the API keys that unsigned registrations received.
+    // Anyone who knows alice's public key could have made the unsigned registrations above. So when
+    // alice registers with a signature, the server must revoke the API keys from those
+    // registrations.
     assert!(register(&server, &signed(&server, "alice", &key(7)).await).await.is_ok());
     assert_eq!(receive_status(&server, "alice", &second_key).await, 401);
 
-    // Here the client signs a text of its own choice instead of a challenge. The registration
-    // counts as unsigned unless that text matches a template in `signature_texts`.
+    // In these registrations, the client signs a text of its own choice instead of a challenge from
+    // the server. The server accepts the signature only if the text matches a template in
+    // `signature_texts`. Otherwise, it treats the registration as unsigned.
     let custom_signed = |device: &str| {
         let mut body = unsigned(device, &key(9));
         let text = format!("MOSA {device} {}", body["public_key"].as_str().unwrap());

@@ -51,8 +51,8 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
     );
     let rejected = send().await;
     assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "feature_disabled"));
-    // Real-time frames are now disabled. Of these 20 audio frames, only one gets an error response,
-    // and the connection stays open.
+    // Send 20 audio frames while real-time frames are disabled. The server must respond with only
+    // one error, and must keep the connection open.
     for _ in 0..20 {
         socket.send(&json!({"type": "audio_stream", "recipient_id": "bob", "data": "x"})).await;
     }

@@ -106,8 +106,9 @@ async fn only_matching_pong_acknowledges() {
     server.relay.wait_until(|relay| relay.pending("bob") == 0).await;
 }
 
-/// A client may reply only to its most recent Ping. That Pong must acknowledge earlier messages
-/// even if the Ping followed only ephemeral frames.
+/// A client may answer only the most recent Ping. Its Pong must then acknowledge all earlier
+/// messages. This must also work if the server sent that Ping after real-time frames, and not after
+/// a message.
 #[tokio::test]
 async fn pong_to_any_later_ping_acknowledges() {
     let server = TestServer::start();

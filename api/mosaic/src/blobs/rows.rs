@@ -32,8 +32,9 @@ pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
 /// Maximum number of users that are stored as owners (uploaders) of one blob. Further uploaders
 /// share the placeholder `ANONYMOUS_OWNER`.
 pub(super) const MAX_OWNERS: usize = 16;
-/// Key of the row that stores when [`ANONYMOUS_OWNER`] stops owning the blob. If the row is
-/// missing, that ownership never expires.
+/// Key of the row that stores when an anonymous upload of the blob expires. At that time,
+/// [`ANONYMOUS_OWNER`] is removed from the blob's owners. If the row is missing, that owner is
+/// permanent.
 const LEASE_KEY: &[u8] = b"l";
 
 /// The entity handler that expires anonymous blobs when their timers fire.
@@ -65,14 +66,17 @@ pub(super) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, T
     Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }
 
-/// Returns the two keys that record a user as an owner of the blob: the key of a row in the blob's
-/// entity, and the key in the shard's index of blobs by owner.
+/// Returns the two keys that record a user as an owner of the blob. The first is a row key in the
+/// blob's entity. The second is a key in the shard's index, which lists blobs by owner.
 fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
     ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
 }
 
-/// Records an uploader as an owner of a blob, and returns whether the blob is new. Returns `None`
-/// if the upload relied on an existing copy of the blob that has since been deleted.
+/// Records an uploader as an owner of a blob. Returns `Some(true)` if the blob is new, and
+/// `Some(false)` if it already existed.
+///
+/// An upload stores no data if the blob exists when the upload starts. If that blob has been
+/// deleted since then, the function returns `None`.
 pub(super) fn add_owner(
     txn: &mut Transaction<'_>,
     owner: PublicKey,
@@ -85,15 +89,17 @@ pub(super) fn add_owner(
         txn.put_blob("", uploaded, |blob| blob);
     }
     if let Some(retention) = retention {
-        // Set or renew the expiry of the anonymous upload. Skip this if `ANONYMOUS_OWNER` already
-        // owns the blob permanently, because an upload must not make a permanent blob expire.
+        // Set or renew the expiry time of this anonymous upload. As an exception, set no expiry
+        // time if `ANONYMOUS_OWNER` already owns the blob permanently. An upload must not make a
+        // permanent blob expire.
         if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
             let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
             Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
         }
     } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
-        // The blob already has the maximum number of owners, so this user is recorded as
-        // `ANONYMOUS_OWNER`. Remove that owner's expiry, because this user's upload is permanent.
+        // The blob already has the maximum number of owners, so the placeholder `ANONYMOUS_OWNER`
+        // is stored instead of this user. This user's upload is permanent, so remove any expiry
+        // time of `ANONYMOUS_OWNER`.
         Lease::release(txn, LEASE_KEY)?;
     }
     if !owners.contains(&owner) {
@@ -189,8 +195,9 @@ mod tests {
     #[test]
     fn anonymous_upload_does_not_expire_other_claims() {
         let user = PublicKey([1; 32]);
-        // Test two permanent owners: a user, and `ANONYMOUS_OWNER` without an expiry, as release
-        // 0.2 stored it.
+        // Check that an anonymous upload does not make a permanent blob expire. In the first case,
+        // a user owns the blob. In the second, `ANONYMOUS_OWNER` owns it without an expiry time, as
+        // in data from release 0.2.
         for owner in [user, ANONYMOUS_OWNER] {
             let mut blob = TestBlob::new();
             blob.upload(owner, None);

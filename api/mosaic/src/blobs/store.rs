@@ -25,8 +25,8 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Maximum number of index entries read at once, when listing a user's blobs or the latest records
-/// that link to a blob.
+/// Maximum number of index entries to read at once. The limit applies to listing a user's blobs,
+/// and to finding the latest records that link to a blob.
 const INDEX_PAGE_SIZE: usize = 100;
 
 /// Finds, reads and removes blobs on behalf of their readers and owners.
@@ -92,8 +92,9 @@ impl BlobStore {
         self.blob_service.read(entity, blob, offset..blob.bytes, self.timeout.deadline()).await
     }
 
-    /// Returns `true` if the reader has uploaded the blob, or may read a record in which one of its
-    /// uploaders links to it.
+    /// Returns `true` if the reader may download a private blob. That is the case if the reader has
+    /// uploaded the blob. It is also the case if an uploader wrote a record that links to the blob,
+    /// and the reader may read that record.
     ///
     /// Links in records by other authors grant no access, because any user can write a record that
     /// links to a hash.
@@ -134,8 +135,8 @@ impl BlobStore {
         self.remove_owners(&blob_entity(hash), None).await
     }
 
-    /// Removes the user's claim on a blob, and the blob itself if no other owner remains. Returns
-    /// `true` if the user was an owner.
+    /// Removes the user from the blob's owners, and deletes the blob if no other owner remains.
+    /// Returns `true` if the user was an owner.
     pub(crate) async fn withdraw_blob(
         &self,
         hash: &[u8; 32],
@@ -169,7 +170,8 @@ impl BlobStore {
         }
     }
 
-    /// Removes the claim of one owner, or of all owners. The blob is removed with its last claim.
+    /// Removes the user `only` from the blob's owners, or removes all owners if `only` is `None`.
+    /// Deletes the blob if no owner remains.
     pub(crate) async fn remove_owners(
         &self,
         entity: &EntityId,

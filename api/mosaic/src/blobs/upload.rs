@@ -29,8 +29,8 @@ pub(crate) struct BlobUpload {
     hash: [u8; 32],
     entity: EntityId,
     owner: PublicKey,
-    /// Time for which the blob is kept for an unauthenticated uploader. `None` if the upload does
-    /// not expire.
+    /// Time for which the blob is kept, if it is uploaded without authentication. `None` if the
+    /// upload does not expire.
     retention: Option<Duration>,
     /// The upload to the blob store. `None` if the blob already exists, in which case the data is
     /// only hashed to prove possession.
@@ -106,8 +106,9 @@ impl BlobUploader {
         if self.checks.blocklist.blocks_user(&owner) {
             return Err(ResultCode::BANNED_KEY);
         }
-        // Reject a hidden blob, and any blob whose uploader is not a user of this server. Unlike a
-        // record, a blob names no recipients on whose behalf it could be accepted.
+        // Reject the blob if an operator has hidden it, or if the uploader is not a user of this
+        // server. A record from another author can be accepted because it is addressed to a user of
+        // this server. A blob has no recipients, so it gets no such exception.
         if self.checks.blocklist.blocks_blob(&hash)
             || !self.checks.users.serves_any(&[owner]).await.map_err(to_outcome)?
         {
@@ -135,14 +136,14 @@ impl BlobUploader {
                 self.checks.storage.check_anonymous_quota(blob_cost(bytes as u64)).await?;
             }
         } else if retention.is_none() {
-            // The uploader already owns this blob permanently, so there is nothing to do. A
-            // repeated anonymous upload does not stop here, because it extends the blob's lifetime
-            // once its hash is verified.
+            // The uploader already owns this blob permanently, so report a duplicate. This branch
+            // excludes repeated anonymous uploads. They must continue, so that the server can
+            // verify the hash and then extend the blob's lifetime.
             return Err(ResultCode::DUPLICATE);
         }
-        // Reject the upload if blobs are private and this blob has the maximum number of owners.
-        // The uploader could not be recorded as an owner, so the uploader's recipients could not
-        // download the blob.
+        // Reject the upload if blobs are private and this blob already has the maximum number of
+        // owners. The server could not record the uploader as another owner. The users that the
+        // uploader shares the blob with would then be unable to download it.
         if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs {
             return Err(ResultCode::UNAUTHORIZED);
         }

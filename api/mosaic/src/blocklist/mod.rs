@@ -33,7 +33,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum time that a request waits for a starting node to load the blocklist.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// This node's copy of the blocklist. All content counts as blocked until the first load.
+/// This node's copy of the list of users, records and blobs that operators have hidden. Until the
+/// node has loaded the list for the first time, all content is treated as hidden.
 pub(crate) struct Blocklist {
     entities: Entities,
     timeout: ClusterTimeout,

@@ -19,7 +19,7 @@ use tokio::{
 const CACHE_TTL: Duration = Duration::from_secs(30 * 60);
 /// Time for which a DHT lookup that found nothing is cached.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of cached DHT lookups.
+/// Maximum number of DHT lookup results in the cache.
 const MAX_CACHE_ENTRIES: usize = 10_000;
 /// Maximum number of concurrent DHT lookups.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
@@ -72,8 +72,9 @@ impl DhtClient {
                 let node =
                     tokio::task::spawn_blocking(connect).await.map_err(io::Error::other)??;
                 let node = node.as_async();
-                // A DHT node that failed to join the DHT never recovers, so drop it. The next
-                // attempt builds a new node, which looks up the bootstrap addresses in DNS again.
+                // Keep this DHT client only if it has joined the DHT, because a client that failed
+                // to join never recovers. The next attempt builds a new client, which resolves the
+                // bootstrap addresses in DNS again.
                 if node.bootstrapped().await {
                     return Ok(node);
                 }

@@ -14,8 +14,8 @@ use crate::{
     limits::read::ReadLimiter,
 };
 
-/// One DHT lookup counts as this many cluster reads toward a client's rate limit. The cost is high
-/// because a lookup contacts dozens of remote nodes.
+/// Cost of one DHT lookup for a client's rate limit, as a number of ordinary reads. The cost is
+/// high because a lookup contacts dozens of remote DHT nodes.
 const LOOKUP_COST: usize = 500;
 
 /// Handles clients' DHT lookups.
@@ -79,8 +79,8 @@ impl DhtLookup {
         {
             return Ok(Ok(Some(format_server_urls(&self.urls).into())));
         }
-        // Use the cached DHT result, except when a client looks up its own key. That client is
-        // probably about to update its entry and needs the latest version.
+        // Return the cached DHT result, unless the client is looking up its own key. Such a client
+        // is probably about to update its DHT entry, so it needs the latest version of the entry.
         if let Some(cached) = self.dht.lookups.get(kind, key)
             && client.key.get() != Some(&key)
         {

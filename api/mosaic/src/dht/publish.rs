@@ -1,4 +1,5 @@
-//! Publishes the cluster's URLs and its users' server lists in the DHT.
+//! Publishes two kinds of entries in the BitTorrent DHT: the URLs of this cluster, and the list of
+//! servers that each of its users has chosen.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -32,13 +33,14 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of DHT entries published concurrently.
 const PUBLISH_BATCH_SIZE: usize = 8;
-/// Per-address rate limit on DHT publication: a burst of 2 new users, then one every 30 minutes.
+/// Rate limit, per client IP address, on requests to publish a user's server list in the DHT. It
+/// allows a burst of 2 new users, then one new user every 30 minutes.
 ///
 /// The limit is low because each user's entry is republished every hour for a month.
 const PUBLISH_RATE: Rate = Rate { per_second: 1, burst: 2 * NEW_USER_COST };
 const NEW_USER_COST: u32 = 30 * 60;
-/// The rate limit cost of updating an existing DHT entry, which is much lower than the cost of a
-/// new entry.
+/// Number of rate limit tokens that a client uses when it updates an existing DHT entry. Publishing
+/// a new entry uses many more.
 const UPDATE_COST: u32 = 60;
 
 /// Schedules and publishes DHT entries.
@@ -221,7 +223,8 @@ impl DhtPublisher {
         Ok(())
     }
 
-    /// Publishes one batch of due DHT entries. Returns `true` if any entry was due.
+    /// Publishes one batch of the DHT entries whose scheduled publication time has been reached.
+    /// Returns `true` if there was at least one such entry.
     async fn publish_due(&self) -> Result<bool, MosaicError> {
         if !self
             .entities

@@ -1,8 +1,8 @@
-//! Stores the entries that the cluster publishes in the DHT, and the time at which each must be
-//! published again.
+//! Stores the entries that the cluster publishes in the DHT, and the time at which each entry must
+//! be published again.
 //!
-//! The table shows each row's key, with sizes in bytes, and its value. `subject` tells whether the
-//! entry describes a server or a user.
+//! The table shows the key and the value of each row. Numbers in parentheses are sizes in bytes.
+//! `subject` says whether the entry describes a server or a user.
 //!
 //! ```text
 //! (empty key)                        CountRow: the number of publications
@@ -16,16 +16,18 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, T
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
-/// The entity kind that stores all DHT publications.
+/// Kind of the entity that stores all entries that the cluster publishes in the DHT.
 pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
-/// Interval between publications of an entry. The DHT drops entries after 2 hours.
+/// Interval at which each entry is published in the DHT again. This is needed because the DHT drops
+/// entries after 2 hours.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Delay before a failed DHT publication is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5 * 60);
 /// Time for which the cluster keeps publishing a user's server list in the DHT after the user last
 /// asked it to.
 const USER_PUBLICATION_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// Maximum number of stored publications. One node can republish this many within an hour.
+/// Maximum number of entries that the cluster keeps publishing in the DHT. One node can republish
+/// this many entries within an hour.
 const MAX_PUBLICATIONS: u64 = 10_000;
 
 /// The order in which DHT entries are published: the cluster's own URLs first, then the server
@@ -100,7 +102,8 @@ pub(super) enum ScheduleResult {
     /// The entry was stored and will be published in the DHT.
     #[serde(rename = "Told")]
     Scheduled,
-    /// An entry with a higher sequence number is already scheduled.
+    /// The DHT entry was not stored, because a newer version (with a higher sequence number) is
+    /// already scheduled for publication.
     #[serde(rename = "Older")]
     Superseded,
     /// The entry was rejected, because the cluster already publishes `MAX_PUBLICATIONS` entries in
@@ -129,8 +132,8 @@ pub(super) fn schedule(
             txn.put("", &CountRow(count + 1));
         }
     }
-    // If the same version of the entry is submitted again, keep its next publication time. Repeated
-    // requests then cause no extra DHT traffic.
+    // If this version of the DHT entry is already stored, keep its scheduled publication time. A
+    // client therefore cannot cause extra DHT traffic by repeating its request.
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (text, signature) = (text.clone(), *signature);
@@ -144,8 +147,8 @@ pub(super) fn schedule(
 
 /// Returns the rows of the DHT entries that should be published now.
 ///
-/// This includes entries that are scheduled more than two republish intervals ahead, which happens
-/// only if the clock has been set back.
+/// The result also includes entries that are scheduled more than twice `REPUBLISH_INTERVAL` in the
+/// future. Such entries exist only if the clock has been set back.
 fn find_due(
     txn: &mut Transaction<'_>,
     kind: BootstrapKind,
@@ -211,7 +214,8 @@ fn reschedule(
     txn.put(publication_key(&publication_id(kind, key)), &PublicationRow { due_ms, ..publication });
 }
 
-/// Reschedules a failed publication to be retried after `RETRY_BACKOFF`.
+/// Schedules another attempt to publish an entry in the DHT after a failure. The attempt is made
+/// after `RETRY_BACKOFF`.
 pub(super) fn schedule_retry(
     txn: &mut Transaction<'_>,
     kind: BootstrapKind,
@@ -280,7 +284,11 @@ mod tests {
             due.into_iter().filter_map(load).collect()
         };
         assert_eq!(due(&mut entity), [server.clone(), user.clone()]);
-        assert_eq!(due(&mut entity), [], "claimed entries should not be due again");
+        assert_eq!(
+            due(&mut entity),
+            [],
+            "DHT entries that were just taken for publication should not be due again"
+        );
         entity.transact(|txn| schedule_retry(txn, user.kind, &user.key)).unwrap();
         entity.now_ms += HOUR / 2;
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Per-address rate limits on reads and writes.
+//! Rate limits on Mosaic reads and writes, per client IP address.
 
 pub(crate) mod read;
 pub(crate) mod write;

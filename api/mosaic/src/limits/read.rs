@@ -14,8 +14,8 @@ pub(crate) const WORK_PER_READ: u32 = 64;
 const WORK_RATE: Rate = Rate { per_second: 100 * WORK_PER_READ, burst: 5_000 * WORK_PER_READ };
 /// Number of bytes read from a shard that cost one unit of a client's read rate limit.
 const BYTES_PER_WORK: usize = 1024;
-/// For a client's read rate limit, looking up one key on this many shards costs as much as reading
-/// one page of records.
+/// Number of single-key shard lookups that count as one read toward a client's rate limit. One read
+/// is the cost of reading one page of records.
 pub(crate) const SHARD_LOOKUPS_PER_READ: usize = 8;
 
 /// Rate limiter for Mosaic reads. It counts the estimated cost of each read toward the limit of the
@@ -30,7 +30,8 @@ impl ReadLimiter {
         Self { entities: cluster.entities.clone(), work_limiter: RateLimiter::new() }
     }
 
-    /// Charges `reads` cluster reads against the client address's rate limit.
+    /// Counts `reads` read operations toward the rate limit of the client's IP address. Fails if
+    /// the limit would be exceeded.
     pub(crate) fn charge_reads(
         &self,
         client_addr: &ClientAddr,
@@ -74,8 +75,8 @@ impl ReadLimiter {
         }
     }
 
-    /// Counts a lookup of one key in the indexes of all shards toward the read rate limit of a
-    /// client's IP address.
+    /// Counts one index lookup toward the read rate limit of the client's IP address. The lookup
+    /// searches the index of every shard, so its cost grows with the number of shards.
     pub(crate) fn charge_index_lookup(&self, client_addr: &ClientAddr) -> Result<(), MosaicError> {
         self.charge_reads(
             client_addr,

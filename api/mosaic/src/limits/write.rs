@@ -1,4 +1,5 @@
-//! Per-address rate limits on submitted records, key schedules and blobs.
+//! Rate limits, per client IP address, on submitted records, blobs and key schedules (users' lists
+//! of subkeys).
 
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::Instant;
@@ -9,12 +10,12 @@ use tokio::time::Instant;
 /// Each tag of a record counts as one more record, because it causes a separate write to that tag's
 /// list of records.
 const RECORD_RATE: Rate = Rate { per_second: 4, burst: 500 };
-/// Per-address rate limit on the size of records and blobs, in KiB. The limit is low because the
-/// data is stored permanently.
+/// Rate limit, in KiB, on the total size of the records and blobs that one IP address submits. The
+/// limit is low because the data is stored permanently.
 const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
-/// Rate limit, per IP address, on key schedules (lists of a user's subkeys) that are accepted as an
-/// exception: from authors who are not users of this server, or on a full disk. It allows a burst
-/// of 10, then one every 10 minutes.
+/// Rate limit, per IP address, on key schedules (users' lists of subkeys) that the server accepts
+/// as an exception. The server makes this exception when the author is not one of its users, and
+/// when the disk is full. The limit allows a burst of 10, then one every 10 minutes.
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
 
@@ -35,16 +36,17 @@ impl WriteLimiter {
         }
     }
 
-    /// Charges a record with `tags` distinct tags against the address's rate limit. Returns `false`
-    /// if the limit is exceeded.
+    /// Counts one submitted record toward the rate limit of the client's IP address. `tags` is the
+    /// number of distinct tags on the record, each of which counts as one more record. Returns
+    /// `false` if the limit is exceeded.
     pub(crate) fn try_charge_record(&self, client_addr: &ClientAddr, tags: usize) -> bool {
         let cost = u32::try_from(1 + tags).unwrap_or(u32::MAX);
         let rate = client_addr.scale_rate(RECORD_RATE);
         self.record_limiter.acquire_many(client_addr, cost, rate, Instant::now()).check().is_ok()
     }
 
-    /// Charges `bytes` against the address's volume limit. Returns `false` if the limit is
-    /// exceeded.
+    /// Counts `bytes` toward the limit on how much data the client's IP address may submit. Returns
+    /// `false` if the limit is exceeded.
     pub(crate) fn try_charge_volume(&self, client_addr: &ClientAddr, bytes: usize) -> bool {
         let cost = u32::try_from(1 + bytes / 1024).unwrap_or(u32::MAX);
         let status = self.volume_limiter.acquire_many(
@@ -56,8 +58,8 @@ impl WriteLimiter {
         status.check().is_ok()
     }
 
-    /// Charges one key schedule against the address's rate limit. Returns `false` if the limit is
-    /// exceeded.
+    /// Counts one key schedule (a user's list of subkeys) toward the rate limit of the client's IP
+    /// address. Returns `false` if the limit is exceeded.
     pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
         self.schedule_limiter
             .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())

@@ -22,15 +22,16 @@ use crate::{
 /// Maximum number of records awaiting a moderator's approval that the admin API lists, and that the
 /// metric counts.
 const PAGE_SIZE: usize = 100;
-/// Maximum number of index pages that are scanned to find records awaiting approval. Scanning this
-/// many takes a few seconds.
+/// Maximum number of index pages to scan when looking for records that await a moderator's
+/// approval. Scanning this many pages takes a few seconds.
 ///
-/// Records that an operator has hidden stay in the index. If they fill more pages than this, the
-/// operator must delete some.
+/// Records that an operator has hidden are skipped, but stay in the index. If hidden records fill
+/// all of these pages, the scan cannot reach the other records. The operator must then delete some
+/// hidden records.
 const MAX_SCANNED_PAGES: usize = 1000;
 /// Maximum number of characters shown per record, the same as on the HTML pages.
 const MAX_PREVIEW_CHARS: usize = 2000;
-/// Interval between updates of the unapproved records gauge.
+/// Interval between updates of the metric that counts the records awaiting a moderator's approval.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Admin service that lists, approves and declines replies from authors who are not users of this
@@ -93,7 +94,7 @@ impl ApprovalQueue {
         .await
     }
 
-    /// Periodically updates the gauge of records awaiting approval.
+    /// Periodically updates the metric that counts the records awaiting a moderator's approval.
     pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
         loop {
             if let Ok(pending) = self.scan_unapproved().await {

@@ -32,7 +32,7 @@ pub(crate) async fn serve_tcp(
     let draining = client.draining.clone();
     let mut task = pin!(stream::serve(stream, client, handlers, IO_TIMEOUT));
     tokio::select! {
-        biased; // If the stream has ended, return without sending a shutdown notice.
+        biased; // Check the stream first, because an ended stream needs no shutdown notice.
         () = &mut task => return,
         () = conn.drain_requested() => draining.cancel(),
     }

@@ -34,8 +34,9 @@ impl StreamReader {
         Self { stream, buffered: Bytes::new(), reservation, pending_error: None }
     }
 
-    /// Takes up to `limit` consecutive submissions that have fully arrived and satisfy `predicate`,
-    /// and returns their records. Never waits for more data.
+    /// Removes up to `limit` record submissions from the front of the read buffer, and returns
+    /// their records. Stops at the first message that is not a complete submission or does not
+    /// satisfy `predicate`. Never waits for more data.
     pub(crate) async fn take_ready_submissions(
         &mut self,
         limit: usize,

@@ -58,7 +58,7 @@ enum Incoming {
     Blob(usize),
     /// A message of an unknown type.
     UnknownType,
-    /// A query that cannot be parsed.
+    /// A query whose body cannot be parsed. Holds the query id for the error response.
     InvalidQuery(QueryId),
     /// Bytes that are not a valid Mosaic message.
     Malformed,
@@ -107,7 +107,7 @@ impl StreamSession {
         let (draining, broken) = (self.client.draining.clone(), self.writer.broken.clone());
         loop {
             let incoming = tokio::select! {
-                biased; // Do not read new requests while draining.
+                biased; // Check for a node drain first, so that no new request is read.
                 () = draining.cancelled() => {
                     return self.writer.send(&MosaicMessage::Closing(ResultCode::SHUTTING_DOWN)).await;
                 }
@@ -174,9 +174,9 @@ impl StreamSession {
         let mut header = [0; HEADER_BYTES];
         let mut read_header = pin!(self.reader.read_exact(&mut header));
         loop {
-            // Apply the idle timeout only to a TCP or WebSocket client without subscriptions,
-            // because a subscriber may send nothing for a long time. QUIC streams need no timeout
-            // here, since QUIC limits how many are open.
+            // Apply the idle timeout only to TCP and WebSocket clients that have no subscriptions.
+            // A client with a subscription may send nothing for a long time. QUIC streams need no
+            // idle timeout here, because QUIC limits the number of open streams.
             let can_time_out = self.client.is_single_stream && self.subscription_tasks.is_empty();
             tokio::select! {
                 biased; // If data has arrived, read it even if the idle timeout has also passed.
@@ -254,8 +254,8 @@ impl StreamSession {
     async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
         let (client, handlers, writer) = (&self.client, &self.handlers, &self.writer);
         match message {
-            // Reject read requests until a starting node has loaded the blocklist. Otherwise, the
-            // node could serve content that an operator has hidden.
+            // After startup, reject read requests until the node has loaded the list of hidden
+            // content. Otherwise, the node could serve content that an operator has hidden.
             MosaicMessage::Get(query_id, _)
             | MosaicMessage::Query(query_id, ..)
             | MosaicMessage::Subscribe(query_id, ..)

@@ -1,8 +1,10 @@
 //! Mosaic over WebSocket, for clients on networks that block other protocols.
 //!
-//! Each WebSocket message carries one Mosaic message. Upgrade headers replace the TLS certificates
-//! used with QUIC: each side may request that the other sign a nonce. The client sends its
-//! signature in its first message, Hello Auth.
+//! Each WebSocket message carries one Mosaic message.
+//!
+//! Over QUIC, the client and the server authenticate with TLS certificates. Over WebSocket, they
+//! use the HTTP headers of the upgrade request and response instead. Each side may ask the other
+//! side to sign a nonce. The client sends its signature in its first message, `HelloAuth`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -82,8 +84,9 @@ pub(crate) fn accept(
         let key: PublicKey = key.parse().map_err(|_| {
             reject("The X-Mosaic-Authenticate-As header is not a valid public key.")
         })?;
-        // Reject the server's own key as a client key. The server signs any nonce on request, so a
-        // client could ask the server to sign its own challenge.
+        // Do not let a client authenticate with the server's own key. The server signs any nonce on
+        // request. A client could therefore get the server to sign the client's challenge, and then
+        // pose as the server.
         if endpoint.identity.public_key() == Some(key) {
             return Err(reject("Clients cannot authenticate with the server's own key."));
         }

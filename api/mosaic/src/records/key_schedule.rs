@@ -1,4 +1,5 @@
-//! Applies key schedules, the records in which users authorize and revoke subkeys.
+//! Updates a user's stored subkeys from a key schedule. A key schedule is a record in which a user
+//! authorizes and revokes subkeys.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mosaic_wire::{Record, Timestamp, subkeys};
@@ -7,13 +8,15 @@ use super::rows::{PositionRow, RecordPosition, SubkeyRow, revocation_key, subkey
 
 /// Maximum number of subkeys that one key schedule can authorize or revoke.
 pub(super) const MAX_SUBKEYS: usize = 200;
-/// Maximum number of a user's subkeys that may also act as the user, for example to read private
-/// records, instead of only signing. Each must have signed a statement (attestation) that it
-/// belongs to the user, and verifying that signature is costly.
+/// Maximum number of subkeys per user that can act as the user, for example to read private
+/// records. Other subkeys can only sign records.
+///
+/// To act as the user, a subkey must sign a statement (attestation) that it belongs to the user.
+/// The number is limited because verifying these signatures is costly.
 pub(crate) const MAX_ATTESTED_SUBKEYS: usize = 16;
 
-/// Replaces the user's subkeys with those in `schedule`. Does nothing if a newer schedule is
-/// already in effect.
+/// Replaces the user's subkeys with the subkeys listed in the record `schedule`. Does nothing if a
+/// newer list of subkeys is already in effect.
 pub(super) fn apply(
     txn: &mut Transaction<'_>,
     schedule: &Record,
@@ -25,8 +28,9 @@ pub(super) fn apply(
     txn.put(b"s", &PositionRow(position));
     clear_subkeys(txn)?;
     let mut keys: Vec<_> = subkeys(schedule).into_iter().collect();
-    // Sort revoked subkeys first, so that they are kept if the list exceeds `MAX_SUBKEYS`. Dropping
-    // an active subkey is safer, because that key then just cannot sign.
+    // Sort revoked subkeys first, so that revocations are kept when the list is truncated to
+    // `MAX_SUBKEYS`. Losing an active subkey is safer than losing a revocation, because the only
+    // effect is that the subkey cannot sign.
     keys.sort_by_key(|(_, until)| *until);
     for (key, until) in keys.into_iter().take(MAX_SUBKEYS) {
         txn.put(subkey_key(&key), &SubkeyRow(until.0));
@@ -38,8 +42,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Handles the removal of the key schedule (list of subkeys) at `position`. If it was the user's
-/// current schedule, its subkeys are no longer authorized.
+/// Called when the key schedule (a user's list of subkeys) at `position` is removed. If that
+/// schedule was the user's current one, removes the authorization of all subkeys in the schedule.
 pub(super) fn on_removed(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -49,8 +53,8 @@ pub(super) fn on_removed(
     if is_current { clear_subkeys(txn) } else { Ok(()) }
 }
 
-/// Removes the authorization of all of the user's subkeys. Revocations are kept, because records
-/// signed with a stolen subkey would otherwise become visible again.
+/// Removes the authorization of all of the user's subkeys. Keeps the rows that mark subkeys as
+/// revoked. Without those rows, records signed with a stolen subkey would become visible again.
 fn clear_subkeys(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     for (key, _) in txn.scan::<SubkeyRow>(b"s\0", b"t", MAX_SUBKEYS)? {
         txn.delete(key);

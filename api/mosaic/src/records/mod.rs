@@ -13,8 +13,8 @@ use heliograph_cluster_api::entities::{
 use self::rows::{AUTHOR, EphemeralExpiry, TAG};
 use crate::anonymous_lease::Expiry;
 
-/// The handler for author entities, which expires ephemeral and anonymous records when their timers
-/// fire.
+/// Timer handler for the entity that stores one author's records. It deletes short-lived
+/// (ephemeral) records and anonymously submitted records when they expire.
 pub(crate) struct AuthorHandler;
 
 impl EntityHandler for AuthorHandler {
@@ -31,9 +31,10 @@ impl EntityHandler for AuthorHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // Two timers send a byte string here, and its length tells them apart. A short-lived
-        // (ephemeral) record's timer holds the 48-byte record id. An anonymous record's timer holds
-        // the longer key of its `Lease` row.
+        // This handler receives two kinds of timer message, and both are byte strings. Use the
+        // length to distinguish them. For a short-lived (ephemeral) record, the message is the
+        // 48-byte record id. For an anonymously submitted record, it is the key of the record's
+        // `Lease` row, which is longer.
         let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
             Ok(id) => replace_and_remove::expire_ephemeral(txn, &EphemeralExpiry(id))?,
@@ -60,8 +61,9 @@ impl EntityHandler for TagHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // A message from a tag entity is this entity's own timer, which expires a short-lived
-        // record. All other messages add a record to the tag's list or remove one.
+        // If the message comes from a tag entity, it is this entity's own timer, so delete the
+        // expired short-lived record. Any other message adds a record to this tag's list or removes
+        // a record from the list.
         match message.from.kind {
             TAG => replace_and_remove::expire_ephemeral(txn, &message.decode()?)?,
             _ => replace_and_remove::apply_tag_update(txn, message.decode()?)?,

@@ -1,4 +1,5 @@
-//! Transaction logic that stores, replaces and removes records according to their kind.
+//! Transactions that store, replace and remove Mosaic records. A record's kind decides whether the
+//! record is stored, and whether it replaces an older version.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,16 +25,16 @@ use super::{
 };
 use crate::anonymous_lease::{Expiry, Lease, record_cost};
 
-/// Time for which an ephemeral record, which is only for current subscribers, stays available to
-/// them. This is long enough for the shard to replace a failed leader.
+/// Time for which current subscribers can still receive a short-lived (ephemeral) record. The time
+/// is long enough for the shard to replace a failed leader.
 ///
-/// Ephemeral records older than this are rejected, so that they cannot be replayed.
+/// The server rejects ephemeral records that are older than this, so that they cannot be replayed.
 pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of tags on a record. The server indexes every tag, and rejects a record with
-/// more.
+/// Maximum number of tags on a record. The server rejects a record that has more tags.
 ///
-/// Indexing one tag causes as much work on another shard as storing a message. With 64 tags, a
-/// user's key schedule can still be replaced in a single transaction.
+/// The server indexes every tag, and indexing one tag causes as much work on another shard as
+/// storing a message. The value 64 is also small enough that one transaction can replace a user's
+/// key schedule (list of subkeys).
 pub(crate) const MAX_TAGS: usize = 64;
 /// Maximum number of records listed per tag. At the limit, the record that was added first is
 /// dropped from the list. An attacker therefore cannot block new records to a user by filling that
@@ -48,9 +49,9 @@ const MAX_ERASED_RECORDS: usize = 19;
 /// Upper bound on the transaction operations needed to store or remove one record, without its
 /// tags. Each row, index key, timer and internal message counts as one operation.
 const PARTS_PER_RECORD: usize = 16;
-/// Upper bound on the transaction operations for one tag of a record. Every tag needs one internal
-/// message. A tag that links to a blob also needs two index keys, for the author and for the
-/// signer.
+/// Upper bound on the number of transaction operations that one tag of a record needs. Every tag
+/// needs one internal message. A tag that links to a blob also needs two index keys: one for the
+/// record's author and one for the record's signer.
 const PARTS_PER_TAG: usize = 3;
 
 /// The outcome of storing a record.
@@ -79,8 +80,9 @@ pub(crate) enum StoreResult {
 struct CheckKeys {
     /// The key of the record's own row.
     row_key: Vec<u8>,
-    /// Keys of the two rows that would mark this record as deleted by its author. The first covers
-    /// all of the author's records, and the second covers only this record.
+    /// Keys of the two rows to check for a deletion request from the record's author. The first row
+    /// exists if the author asked to delete all of their records. The second exists if the author
+    /// asked to delete this record.
     tombstone_keys: [Vec<u8>; 2],
     /// Key of the row that authorizes the record's signing subkey. `None` if the author's master
     /// key signed the record.
@@ -129,8 +131,9 @@ pub(crate) fn prefetch<'a>(
     txn.prefetch(ranges)
 }
 
-/// Checks whether a record should be stored. Returns `None` if it should, and otherwise the reason,
-/// such as a duplicate or an unauthorized signer. Call [`prefetch`] first.
+/// Checks whether a record should be stored. Returns `None` if so. Otherwise, returns the reason
+/// not to store it, such as a duplicate or an unauthorized signer. Call [`prefetch`] before this
+/// function.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
     let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
     let CheckKeys { row_key, tombstone_keys, signer_key } = CheckKeys::for_record(record);
@@ -139,9 +142,9 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
         let is_authorized = txn
             .get::<SubkeyRow>(signer_key)?
             .is_some_and(|key| key.is_valid_for(record.timestamp(), now));
-        // Reject an unauthorized subkey. Also reject a key schedule (the list of authorized
-        // subkeys) signed by any subkey, because that subkey could then keep authorizing itself and
-        // never be revoked.
+        // Reject the record if its subkey is not authorized. Also reject a key schedule (the list
+        // of authorized subkeys) that is signed by a subkey. Otherwise, a subkey could keep
+        // authorizing itself, and the user could never revoke it.
         if !is_authorized || kind == Kind::KEY_SCHEDULE {
             return Ok(Some(StoreResult::UnauthorizedSigner));
         }
@@ -163,11 +166,11 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
     Ok(is_superseded.then_some(StoreResult::Superseded))
 }
 
-/// Calls [`check`], and updates the expiry if the record is already stored as anonymously submitted
-/// data.
+/// Calls [`check`]. If the record is already stored and will expire because it was submitted
+/// anonymously, also updates the record's expiry:
 ///
-/// If the record is submitted anonymously again, its expiry timer restarts. Any other submission
-/// makes the record permanent.
+/// - Another anonymous submission restarts the expiry timer.
+/// - Any other submission makes the record permanent.
 pub(crate) fn check_and_renew(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -183,8 +186,8 @@ pub(crate) fn check_and_renew(
     Ok(result)
 }
 
-/// Returns `true` if records of this kind can expire because they were submitted anonymously. That
-/// applies only to kinds that only the author may read.
+/// Returns `true` if a record of this kind expires when it is submitted anonymously. This applies
+/// only to records that no one but the author may read.
 fn may_expire(kind: Kind) -> bool {
     kind.read_access() == Some(ReadAccess::AuthorOnly)
 }
@@ -217,8 +220,8 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
     remove(txn, &position, &Reference(address))
 }
 
-/// Removes a record at an operator's request. Unlike [`remove`], this also removes a large record
-/// from the per-tag lists of records.
+/// Removes a record at an operator's request. [`remove`] leaves a large record in the lists that
+/// index records by tag. This function removes the record from those lists too.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
     let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
     let row = txn.get::<RecordRow>(record_key(&position))?;
@@ -250,11 +253,12 @@ fn is_superseded(
     Ok(row.is_some_and(|row| signer.is_valid_for(newest.id().timestamp(), row.received_ms)))
 }
 
-/// Settings for storing one record: who may read it, which subkeys it proves, and when it expires.
+/// Settings for storing one record: who may read the record and when it expires. For a user's list
+/// of subkeys, also holds the subkeys that are verified to belong to the user.
 pub(crate) struct StoreOptions {
     pub(crate) audience: Audience,
-    /// If the record is a user's list of subkeys, the subkeys that have signed a statement that
-    /// they belong to the user. See [`heliograph_mosaic_wire::attested_subkeys`].
+    /// The subkeys that have signed a statement that they belong to the record's author. Used only
+    /// if the record is a user's list of subkeys. See [`heliograph_mosaic_wire::attested_subkeys`].
     pub(crate) attested: Vec<PublicKey>,
     /// Time for which the record is kept if it was submitted anonymously. `None` if the record is
     /// permanent.
@@ -278,8 +282,8 @@ pub(crate) fn store(
     let mut retention = options.retention;
     if kind.duplicate_handling() == DuplicateHandling::Replaceable {
         for older in positions_at_address(txn, &address, 1)? {
-            // If the older version of the record was permanent, make the new version permanent too.
-            // An anonymous submission must not cause permanent data to expire.
+            // If the version being replaced was permanent, make the new version permanent too.
+            // Otherwise, an anonymous submission could cause permanent data to expire.
             if !has_lease(txn, &older, kind)? {
                 retention = None;
             }
@@ -318,8 +322,9 @@ pub(crate) fn store(
     Ok(StoreResult::New)
 }
 
-/// Makes a new record visible to subscribers. Adds it to the list of each of its tags and, if it is
-/// public, to the shard's feed of new records.
+/// Makes a new record visible to subscribers. For each of the record's tags, adds the record to the
+/// list of records with that tag. If the record is public, also adds it to the shard's feed of new
+/// records.
 fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, audience: Audience) {
     let (position, kind, SignerRow(signer)) =
         (RecordPosition::from_id(&record.id()), record.kind(), SignerRow::from_record(record));
@@ -337,8 +342,9 @@ fn is_public(kind: Kind, audience: Audience) -> bool {
     kind.read_access() == Some(ReadAccess::Public) && audience == Audience::ByKind
 }
 
-/// Computes [`RecordRow::index_prefixes`]. There are prefixes for each blob that the record links
-/// to, and for each subkey in `attested`.
+/// Computes the prefixes of a record's additional index keys, which are stored in
+/// [`RecordRow::index_prefixes`]. These keys find the record by the blobs that it links to, and by
+/// the subkeys in `attested`.
 fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     let keys = || SignerRow::from_record(record).key().into_iter().chain([record.author()]);
     let blobs = record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url);
@@ -394,8 +400,8 @@ pub(crate) fn set_audience(
     Ok(())
 }
 
-/// Returns, for each of the record's tags in order, the id of the entity that lists the records
-/// with that tag.
+/// Returns one entity id for each of the record's tags, in the order of the tags. Each of these
+/// entities lists all records that have the tag.
 pub(crate) fn tag_entities_in_order(record: &Record) -> impl Iterator<Item = EntityId> {
     // Use only the first `MAX_TAGS` tags. Records that release 0.2 stored may have more.
     record.tags().take(MAX_TAGS).map(tag_entity)
@@ -421,7 +427,8 @@ pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> us
     records.into_iter().take_while(fits).count().max(1)
 }
 
-/// Returns an upper bound on the number of transaction operations needed to remove the record.
+/// Returns an upper bound on the number of operations, such as row and index key deletions, that a
+/// transaction needs to remove the record.
 fn removal_parts(row: &RecordRow) -> usize {
     let tags = match &row.content {
         RecordContent::Inline(bytes) => {
@@ -467,8 +474,8 @@ pub(crate) fn apply_tag_update(
     Ok(())
 }
 
-/// Deletes the record's row, and its entries in the lists by kind and by arrival order. Its entry
-/// in the list by address is left unchanged.
+/// Deletes the record's row. Also removes the record from the lists that order records by kind and
+/// by arrival time. Does not remove the record from the list that orders records by address.
 fn remove_from_lists(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -488,9 +495,9 @@ fn remove_from_lists(
 fn store_ephemeral(txn: &mut Transaction<'_>, position: RecordPosition, row: &RecordRow) {
     let id = position.id();
     txn.put(ephemeral_key(&id), row);
-    // Keep the record for twice `EPHEMERAL_TTL`, so that a replay is detected as a duplicate. Its
-    // timestamp may be up to `EPHEMERAL_TTL` in the future, so the server could accept it again for
-    // that long.
+    // Keep the record for twice `EPHEMERAL_TTL`, so that a replay is detected as a duplicate. The
+    // record's timestamp may be up to `EPHEMERAL_TTL` in the future, and the server accepts the
+    // record until `EPHEMERAL_TTL` after that timestamp.
     txn.set_timer(id.0, 2 * EPHEMERAL_TTL, &EphemeralExpiry(id.0));
 }
 
@@ -522,10 +529,10 @@ fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<
     Ok(next_seq)
 }
 
-/// Deletes one batch of a user's records. Records newer than `newest` are kept. The batch starts at
-/// the key `from` in the user's list of records by address.
+/// Deletes one batch of a user's records, except records that are newer than `newest`. Records are
+/// visited in the order of their addresses, starting at the key `from`.
 ///
-/// Returns the key at which the next batch starts, or `None` after the last batch.
+/// Returns the value of `from` for the next batch, or `None` after the last batch.
 pub(crate) fn erase_page(
     txn: &mut Transaction<'_>,
     user: &PublicKey,
@@ -539,8 +546,9 @@ pub(crate) fn erase_page(
             .flat_map(|position| [record_key(&position), lease_key(&position)])
             .map(RowRange::single),
     )?;
-    // Count the transaction's operations, starting with one for each possible subkey. If the batch
-    // includes the user's current list of subkeys, their rows are deleted too.
+    // Count the operations in this transaction, to stay within the size limit. Start with one
+    // operation for each possible subkey, because deleting the user's current list of subkeys also
+    // deletes one row per subkey.
     let mut parts = MAX_SUBKEYS;
     for (key, _) in &entries {
         // The row key consists of 1 prefix byte, the first 16 bytes of the record's address (nonce
@@ -567,9 +575,9 @@ pub(crate) fn erase_page(
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
 }
 
-/// Returns the key suffix of the row that marks a record as deleted by its author. This is normally
-/// the record's id. If newer versions replace the record, it is the address, so that older versions
-/// are rejected too.
+/// Returns the key suffix of the row that marks a record as deleted by its author. The suffix is
+/// normally the record's id. For kinds whose newer versions replace older ones, the suffix is taken
+/// from the record's address instead. The row then also blocks older versions of the record.
 fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
     let kind =
         address.as_address().expect("a record's address is always an address reference").kind;
@@ -595,8 +603,8 @@ pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError>
     Ok(txn.get::<CountersRow>("")?.is_some())
 }
 
-/// Stores a deletion marker, so that the server rejects all of the user's records up to and
-/// including `newest` if they are submitted again.
+/// Marks all of the user's records as deleted, except records that are newer than `newest`. If a
+/// client submits one of the marked records again, the server rejects it.
 pub(crate) fn withdraw_all(
     txn: &mut Transaction<'_>,
     newest: RecordPosition,
@@ -645,8 +653,9 @@ pub(crate) fn remove(
         lease.tag_entities.iter().for_each(|tag| txn.send_to_entity(tag, &removal));
         return Ok(());
     }
-    // Remove the record from the list of each of its tags. The tags of a large record are in the
-    // blob store and cannot be read here, so its entries stay in those lists.
+    // Remove the record from the lists that index records by tag. This is possible only for a small
+    // record. A large record's tags are in the blob store and cannot be read here, so a large
+    // record stays in those lists.
     if let RecordContent::Inline(bytes) = row.content
         && let Ok(record) = Record::parse(bytes)
     {
@@ -865,12 +874,12 @@ mod tests {
         assert_eq!(
             user.arrivals_since(3),
             ((10..26).collect(), 19),
-            "arrivals should be returned one page at a time"
+            "newly stored records should be returned one page at a time"
         );
         assert_eq!(user.arrivals_since(19), ((26..30).collect(), 23));
     }
 
-    /// Returns `MAX_TAGS` encoded tags, each of which links to a different blob.
+    /// Returns `MAX_TAGS` encoded record tags. Each tag contains the URL of a different blob.
     fn blob_links() -> Vec<u8> {
         let link = |seq: usize| {
             let url = format!("blob:{}", blake3::hash(&seq.to_be_bytes()));
@@ -963,7 +972,7 @@ mod tests {
         assert_eq!(
             ledger_delta(&user.store(&record, &ANONYMOUS)),
             0,
-            "a renewal should not count against the quota"
+            "submitting the same anonymous record again should not use more quota"
         );
         let early = user.fire_timer(&stored, DAY_MS - 1);
         assert_eq!(user.stored_timestamps(None), [1]);

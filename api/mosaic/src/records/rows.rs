@@ -75,7 +75,8 @@ pub(crate) struct RecordPosition(#[serde(with = "serde_bytes")] pub(crate) [u8; 
 
 impl RecordPosition {
     pub(crate) const BYTES: usize = 48;
-    /// The position that sorts before all records.
+    /// The sort key that comes before the keys of all records. Records sort newest first, so a scan
+    /// from this key starts with the newest record.
     pub(crate) const NEWEST: Self = Self([0; Self::BYTES]);
 
     pub(crate) fn from_id(id: &Reference) -> Self {
@@ -86,8 +87,8 @@ impl RecordPosition {
         Reference(invert_timestamp(self.0))
     }
 
-    /// Returns the first sort key in the range of records created at or before `time`. Records sort
-    /// newest first.
+    /// Returns the sort key at which to start scanning for records created at or before `time`.
+    /// Records sort newest first, so all such records sort at or after this key.
     pub(crate) fn first_until(time: Timestamp) -> Self {
         let mut id = [0; Self::BYTES];
         id[..8].copy_from_slice(&time.0.to_be_bytes());
@@ -138,13 +139,13 @@ pub(crate) fn signer_prefix(key: &PublicKey) -> Vec<u8> {
     [b"g", &key.0[..]].concat()
 }
 
-/// Returns the index key prefix for finding the records that link to the blob `hash` and were
-/// written or signed by `key`.
+/// Returns the index key prefix for finding records that link to the blob `hash`. The prefix covers
+/// only records whose author or signer is `key`.
 pub(crate) fn blob_link_prefix(hash: &[u8; 32], key: &PublicKey) -> Vec<u8> {
     [b"b", &hash[..], &key.0].concat()
 }
 
-/// The index key prefix for records awaiting approval.
+/// Prefix of the index keys that list the records awaiting a moderator's approval.
 pub(crate) const UNAPPROVED_PREFIX: &[u8] = b"u";
 
 /// Returns the key prefix for records at this address.
@@ -157,7 +158,7 @@ pub(crate) fn arrival_key(seq: u64) -> Vec<u8> {
     [b"n", &seq.to_be_bytes()[..]].concat()
 }
 
-/// Returns the row key of an ephemeral record.
+/// Returns the row key of a short-lived (ephemeral) record, which only current subscribers receive.
 pub(crate) fn ephemeral_key(id: &Reference) -> Vec<u8> {
     [b"e", &id.0[..]].concat()
 }
@@ -172,9 +173,9 @@ pub(crate) fn revocation_key(key: &PublicKey) -> Vec<u8> {
     [b"x", &key.0[..]].concat()
 }
 
-/// Returns the index key prefix for finding the user that a subkey belongs to. The entries refer to
-/// key schedules (users' lists of subkeys) in which the subkey has signed that it belongs to the
-/// user.
+/// Returns the index key prefix for finding the user that a subkey belongs to. Each index entry
+/// with this prefix points to a user's list of subkeys. That list contains a statement, signed by
+/// the subkey, that the subkey belongs to the user.
 pub(crate) fn attestation_prefix(key: &PublicKey) -> Vec<u8> {
     [b"m", &key.0[..]].concat()
 }
@@ -184,7 +185,8 @@ pub(crate) fn tombstone_key(name: &[u8]) -> Vec<u8> {
     [b"w", name].concat()
 }
 
-/// Counters for the records of one author, or for the records with one tag.
+/// Counters for one list of records. The list holds either all records of one author or all records
+/// with one tag.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CountersRow {
     /// Sequence number for the next record that is added to this author's or this tag's list.
@@ -206,9 +208,9 @@ pub(crate) struct RecordRow {
     pub(crate) content: RecordContent,
     pub(crate) audience: Audience,
     pub(crate) signer: SignerRow,
-    /// Prefixes of the record's additional keys in the shard's index, for the blobs that it links
-    /// to and the subkeys that it lists. The other index keys are computed from the record's kind,
-    /// audience and signer.
+    /// Prefixes of the record's additional keys in the shard's index. These keys find the record by
+    /// the blobs that it links to, and by the subkeys that it lists. The record's other index keys
+    /// are not stored, because they can be computed from its kind, audience and signer.
     pub(crate) index_prefixes: Vec<Bytes>,
 }
 impl Row for RecordRow {}
@@ -223,8 +225,9 @@ impl RecordRow {
         }
     }
 
-    /// Creates a row without content that points to a record by its author. The record itself is
-    /// stored with that author's other records.
+    /// Creates a row that holds only the public key of a record's author, and not the record's
+    /// content. Readers use that public key to load the content from the author's own list of
+    /// records.
     pub(crate) fn reference(seq: u64, author: AuthorKey) -> Self {
         let (content, audience) = (RecordContent::AtAuthor(author), Audience::ByKind);
         Self {
@@ -256,8 +259,8 @@ impl SignerRow {
 /// The set of clients that may read a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Audience {
-    /// The server adds no restriction. The read access flags in the record's kind determine who can
-    /// read it.
+    /// Access depends only on the read access flags in the record's kind. The server adds no
+    /// restriction of its own.
     #[serde(rename = "OfKind")]
     ByKind,
     /// Only the author and the notified users can read the record, although its kind is public.
@@ -276,7 +279,8 @@ pub(crate) enum RecordContent {
     /// The record is too large for a row. Its bytes are in the blob store, and the row holds this
     /// reference.
     Blob(Blob),
-    /// The row only points to the record, which is stored with the other records of this author.
+    /// The row holds only the public key of the record's author. The record's bytes are in the
+    /// entity that stores that author's records.
     #[serde(rename = "Of")]
     AtAuthor(AuthorKey),
 }
@@ -313,9 +317,10 @@ pub(crate) enum TagUpdate {
 }
 impl Row for TagUpdate {}
 
-/// Row that holds the sort key of a record. It has two uses: to identify a user's current key
-/// schedule (list of subkeys), and to mark the newest record that an author's deletion request
-/// covers.
+/// Row that holds the sort key of a record. The row has two uses:
+///
+/// - It identifies a user's current key schedule (list of subkeys).
+/// - It stores a user's deletion request, as the sort key of the newest record to delete.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PositionRow(pub(crate) RecordPosition);
 impl Row for PositionRow {}

@@ -24,7 +24,7 @@ use super::rows::{
 /// If a filter lists exact timestamps, reading one page of records looks up at most this many of
 /// them.
 const MAX_TIMESTAMPS_PER_PAGE: usize = 32;
-/// Number of scanned key ranges that count as one read toward a client's rate limit.
+/// Scanning this many key ranges counts as one read toward a client's rate limit.
 const RANGES_PER_READ: usize = 8;
 /// Number of newly stored records that a subscription reads at once from an author or a tag.
 const ARRIVAL_PAGE_SIZE: usize = 16;
@@ -37,8 +37,8 @@ pub(crate) type RecordRows = Vec<(RecordPosition, RecordRow)>;
 
 /// The ranges of row keys that must be scanned to find the records that may match a query's filter.
 pub(crate) struct ScanPlan {
-    /// Inclusive ranges of record sort keys that cover the filter's time conditions, with the
-    /// newest range first.
+    /// The ranges of record sort keys to scan, computed from the filter's conditions on creation
+    /// time. Both ends of each range are inclusive. The range with the newest records comes first.
     spans: Vec<(RecordPosition, RecordPosition)>,
     has_exact_timestamps: bool,
     kinds: Option<BTreeSet<Kind>>,
@@ -68,27 +68,29 @@ impl ScanPlan {
         Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers }
     }
 
-    /// Returns `true` if the filter lists exact timestamps, kinds or signers, so that its records
-    /// can be found without scanning a shard's whole index.
+    /// Returns `true` if the filter lists exact timestamps, kinds or signers. The matching records
+    /// can then be found without scanning a shard's whole index.
     pub(crate) fn is_selective(&self) -> bool {
         self.has_exact_timestamps || self.kinds.is_some() || self.signers.is_some()
     }
 
-    /// Returns the signing keys of which a record must have one to match the filter, or `None` if
-    /// any signing key matches.
+    /// Returns the signing keys that the filter lists. A record matches only if one of these keys
+    /// signed it. Returns `None` if the filter does not restrict the signer.
     pub(crate) fn signers(&self) -> Option<&BTreeSet<PublicKey>> {
         self.signers.as_ref()
     }
 
-    /// Returns how many reads one page of this scan counts toward the client's rate limit.
+    /// Returns the cost of scanning one page of records, as a number of reads for the client's rate
+    /// limit.
     pub(crate) fn read_cost(&self) -> usize {
         let prefix_count =
             self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
         1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
     }
 
-    /// Reads up to `limit` records that sort after `after`. Also returns the value of `after` for
-    /// the next page, or `None` if this was the last page.
+    /// Reads one page of up to `limit` records, starting behind the sort key `after`. Returns the
+    /// records and the sort key to pass as `after` for the next page. That key is `None` on the
+    /// last page.
     pub(crate) fn read_page(
         &self,
         txn: &mut Transaction<'_>,
@@ -99,8 +101,8 @@ impl ScanPlan {
         let (spans, deferred) = remaining.split_at(remaining.len().min(MAX_TIMESTAMPS_PER_PAGE));
         let is_index = txn.entity().kind == INDEX_KIND;
         let prefixes = self.key_prefixes(is_index);
-        // If the filter lists exact timestamps, read at most 4 rows for each. Rows are large, and
-        // records rarely share a timestamp.
+        // If the filter lists exact timestamps, read at most 4 rows per timestamp. Reading more
+        // would be wasteful, because rows are large and records rarely share a timestamp.
         let limit = if self.has_exact_timestamps { limit.min(4) } else { limit };
         let ranges = |prefix: &[u8]| -> Vec<_> {
             spans.iter().map(|span| Self::key_range(prefix, span, after, limit)).collect()
@@ -130,11 +132,12 @@ impl ScanPlan {
         Ok((records, last.or(deferred.first().and(spans.last()).map(|(_, last)| *last))))
     }
 
-    /// Returns one page of the records that were stored with sequence number `from_seq` or later,
-    /// and the sequence number at which to continue.
+    /// Reads one page of records in the order in which they were stored, starting at sequence
+    /// number `from_seq`. Returns the records and the sequence number at which the next page
+    /// starts.
     ///
-    /// Returns `None` if the shard's feed of new records has already discarded the entry
-    /// `from_seq`.
+    /// Returns `None` if `from_seq` is too old, because the shard has already discarded that entry
+    /// from its feed of new records.
     pub(crate) fn read_arrivals(
         &self,
         txn: &mut Transaction<'_>,
@@ -199,8 +202,8 @@ impl ScanPlan {
             && self.spans.iter().any(|(first, last)| (first..=last).contains(&&position))
     }
 
-    /// Parses one entry of a shard's feed of new records. Returns the record's sort key if its
-    /// kind, signer and time match the filter.
+    /// Parses one entry of a shard's feed of new records. If the record's kind, signer and creation
+    /// time match the query's filter, returns the record's sort key.
     fn match_feed_entry(&self, payload: &[u8]) -> Option<RecordPosition> {
         let (kind, rest) = payload.split_first_chunk()?;
         let (signer, position) = rest.split_last_chunk()?;
@@ -213,8 +216,8 @@ impl ScanPlan {
     }
 }
 
-/// Returns the sequence number that the next record will get when it is added to this author, tag
-/// or shard index.
+/// Returns the sequence number that the next stored record will get in this list of records. The
+/// list belongs to an author, a tag or a shard's index.
 pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     match txn.entity().kind {
         INDEX_KIND => index::next_seq(txn),

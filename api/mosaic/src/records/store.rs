@@ -109,9 +109,9 @@ impl RecordStore {
             _ => vec![Box::pin(self.store_as_blob(&entity, first, options)).await?],
         };
         for ((record, StoreOptions { audience, .. }), results) in records.iter().zip(&results) {
-            // The record is already stored with restricted access, because its author was not a
-            // user of this server then. The restriction no longer applies, so make the record
-            // public.
+            // The record was stored earlier with restricted access, because its author was not a
+            // user of this server at that time. The server now accepts the record without that
+            // restriction, so make the stored record public.
             if *results == StoreResult::DuplicateRestricted && *audience == Audience::ByKind {
                 Box::pin(self.set_audience(record, *audience)).await?;
             }
@@ -119,8 +119,9 @@ impl RecordStore {
         Ok(results)
     }
 
-    /// Returns the maximum number of records per transaction. This is 1 until all nodes support
-    /// announcing several new records in one transaction.
+    /// Returns the maximum number of records that one transaction may store. Older nodes can add
+    /// only one record per transaction to the feed for subscribers. The maximum is therefore 1
+    /// until all nodes are upgraded.
     pub(crate) fn max_batch_size(&self) -> usize {
         if self.entities.has_feature(Feature::MultipleFeedEntries) { MAX_BATCH_RECORDS } else { 1 }
     }
@@ -289,8 +290,9 @@ impl RecordStore {
         fallback
     }
 
-    /// Removes the records that a reference names, limited to `only_entity` if given. Returns
-    /// `true` if any record was removed.
+    /// Removes the records that have the id or address in `reference`. If `only_entity` is given,
+    /// removes only records that are stored in that entity. Returns `true` if any record was
+    /// removed.
     pub(crate) async fn remove_referenced(
         &self,
         reference: &Reference,
@@ -301,8 +303,9 @@ impl RecordStore {
         let mut removed_any = false;
         loop {
             let found = match only_entity {
-                // The record's author is known, so skip the lookup in the shards' indexes. That
-                // lookup would miss short-lived (ephemeral) records, which are not indexed.
+                // `only_entity` already identifies the record's author, so do not search the
+                // shards' indexes for the record. That search would miss short-lived (ephemeral)
+                // records, because they are not indexed.
                 Some(only_entity) if is_id => {
                     vec![(only_entity.clone(), RecordPosition::from_id(reference))]
                 }

@@ -46,7 +46,8 @@ impl GetHandler {
         let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, client.budget.reservation());
         let mut seen = BTreeSet::new();
         for reference in references.iter().filter(|reference| seen.insert(**reference)) {
-            // Do not reveal to unauthenticated clients whether a non-public address has a record.
+            // If the address belongs to a private kind of record, require authentication before
+            // looking it up. An unauthenticated client must not learn whether such a record exists.
             let is_public = reference
                 .as_address()
                 .is_none_or(|address| address.kind.read_access() == Some(ReadAccess::Public));

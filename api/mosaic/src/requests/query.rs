@@ -1,5 +1,6 @@
-//! Handles Mosaic `Query` requests. Reads records from each author, tag or shard index that the
-//! filter selects, and merges them, newest first.
+//! Handles Mosaic `Query` requests. Depending on its filter, a query reads the records of some
+//! authors, the records with some tags, or the record index of every shard. The results are merged,
+//! newest first.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -35,24 +36,26 @@ use crate::{
     timeout::ClusterTimeout,
 };
 
-/// Number of records that a query buffers in advance, in total for all authors, tags and shard
-/// indexes that it reads.
+/// Number of records that a query reads ahead into memory. This number is divided among all
+/// authors, tags and shard indexes that the query reads from.
 const READ_AHEAD_RECORDS: usize = 64;
-/// Maximum number of authors or tags that one query may read from. A filter's list of authors
-/// cannot encode more keys than this.
+/// Maximum number of authors or tags that one query may read from. The value equals the maximum
+/// number of author keys that the wire format of a filter can hold.
 const MAX_SOURCES: usize = 64;
 /// A query fails as too broad after it has scanned this many records in a row without finding a
 /// match.
 const MAX_CONSECUTIVE_MISSES: usize = 10_000;
-/// Preparing a query's filter costs one unit of the client's read rate limit per this many bytes.
-/// 16 bytes hold up to four tags, which must be sorted.
+/// Number of filter bytes that count as one unit toward the client's read rate limit. Large filters
+/// are costly because their tags must be sorted, and 16 bytes can hold up to four tags.
 const FILTER_BYTES_PER_WORK: usize = 16;
-/// Matching a record against a filter costs one unit of the client's read rate limit per this many
-/// tag lookups. Fewer lookups are included in the cost of reading the record.
+/// Number of tag lookups that count as one unit toward the client's read rate limit when a record
+/// is matched against a filter. If a record needs fewer lookups than this, matching it costs
+/// nothing extra.
 const LOOKUPS_PER_WORK: usize = 16;
 
-/// Returns the ids of the entities that store the records of the filter's authors. If the filter
-/// names no authors, uses its tags instead. Returns `None` if it names neither.
+/// Returns the ids of the entities that a query must read. If the filter names authors, these are
+/// the entities that store those authors' records. Otherwise, they are the entities that list the
+/// records with the filter's tags. Returns `None` if the filter names neither authors nor tags.
 fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     let elements = filter.elements();
     let authors = elements.iter().find_map(|element| match element {
@@ -101,9 +104,9 @@ impl<'a> QueryPlan<'a> {
             }
             None if scan.is_selective() => {
                 let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
-                // The shards' indexes are used only to find public records. To find the reader's
-                // other records, also read the records that the reader wrote and those that notify
-                // the reader.
+                // The query finds only public records in the shards' indexes. The client may also
+                // read some private records. To find those, also read the records that the client's
+                // user wrote, and the records that notify that user.
                 let user = handler.access.resolve_user(reader).await?;
                 sources
                     .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
@@ -117,19 +120,19 @@ impl<'a> QueryPlan<'a> {
         }
     }
 
-    /// Returns `true` if a query should return this record when it finds the record in `entity`.
+    /// Returns `true` if the query should return the copy of this record that it found in `entity`.
     ///
-    /// A query may find the same record under several authors, tags or shard indexes. This is
-    /// `true` for only one of them, which prevents duplicates.
+    /// A query may find the same record under several authors, tags or shard indexes. To prevent
+    /// duplicates, the function returns `true` for only one of those places.
     fn is_canonical_source(
         &self,
         entity: &EntityId,
         StoredRecord { record, audience, .. }: &StoredRecord,
     ) -> bool {
         if self.has_explicit_sources {
-            // If several of the record's tags match, return the record only for the first one. A
-            // later tag may not be indexed, because release 0.2 indexed only the first eight tags
-            // of a record.
+            // If several of the record's tags match, return the record only for the first matching
+            // tag, to avoid duplicates. The first tag is chosen because later tags may be missing
+            // from the index: release 0.2 indexed only the first eight tags of a record.
             return entity.kind != TAG
                 || tag_entities_in_order(record)
                     .find(|tag_entity| self.sources.contains(tag_entity))
@@ -149,12 +152,12 @@ impl<'a> QueryPlan<'a> {
 /// A query's read position and buffered records for one author, tag or shard index.
 struct SourceCursor {
     entity: EntityId,
-    /// Sort key of the last record read. The next page of records starts after it.
+    /// Sort key of the last record that was read. The next page of records starts after this key.
     after: Option<RecordPosition>,
     buffered: VecDeque<(RecordPosition, RecordRow)>,
     is_exhausted: bool,
-    /// Records that were stored with this sequence number or a higher one are skipped. A
-    /// subscription sends those later, as new records.
+    /// Sequence number at which the query stops. The query skips records that were stored with this
+    /// number or a higher one, because a subscription sends them later as new records.
     end_seq: u64,
 }
 
@@ -169,9 +172,10 @@ pub(crate) struct MergeCursor<'a> {
 }
 
 impl<'a> MergeCursor<'a> {
-    /// Creates a cursor over the authors, tags and shard indexes in `plan`. For each of them,
-    /// `end_seq` returns a sequence number. Records stored with that number or a higher one are
-    /// skipped.
+    /// Creates a cursor over the records of the authors, tags and shard indexes in `plan`.
+    ///
+    /// `end_seq` is called for each author, tag and shard index, and returns a sequence number. The
+    /// cursor skips records that were stored with that number or a higher one.
     pub(crate) fn new(
         handler: &'a QueryHandler,
         plan: &'a QueryPlan<'a>,
@@ -208,7 +212,8 @@ impl<'a> MergeCursor<'a> {
         Err(MosaicError::FilterTooBroad)
     }
 
-    /// Refills empty source buffers, then removes and returns the newest buffered record.
+    /// Removes and returns the newest record from the query's buffers. The query has one buffer per
+    /// author, tag or shard index, and empty buffers are refilled first.
     async fn pop_newest(
         &mut self,
         reader: &ReaderContext<'_>,
@@ -296,11 +301,13 @@ impl QueryHandler {
         }
     }
 
-    /// Loads a record that a query found in `entity`. Returns the record if all of these hold:
+    /// Loads a record that a query found in `entity`. Returns the record only if all of these
+    /// conditions are met:
     ///
-    /// - It matches the filter.
-    /// - The query does not return it from another entity instead.
-    /// - The reader may read it.
+    /// - The record matches the filter.
+    /// - If the query can find the record in several entities, `entity` is the one chosen to return
+    ///   it.
+    /// - The reader may read the record.
     pub(crate) async fn load_if_matches(
         &self,
         reader: &ReaderContext<'_>,

@@ -115,8 +115,9 @@ impl SubmissionHandler {
         self.records.max_batch_size()
     }
 
-    /// Validates a submitted record, and returns it with the options for storing it. If the record
-    /// is rejected or needs no storage, returns the result code for the client as `Err`.
+    /// Validates a submitted record. Returns the record and the options for storing it. If the
+    /// record is rejected, or does not need to be stored, returns `Err` with the result code for
+    /// the client.
     async fn admit(
         &self,
         client: &Client,

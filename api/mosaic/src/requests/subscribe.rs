@@ -33,16 +33,18 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout for starting the change notifications for all authors, tags or shards that a new
 /// subscription follows.
 const WATCH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Before a subscription reads a shard's index again, it waits for this time multiplied by the
-/// number of shards, authors and tags that it follows. Indexes may change constantly, so the delay
-/// limits the subscription's total read rate.
+/// Base delay between a subscription's reads of one shard's index. The actual delay is this value
+/// multiplied by the number of shards, authors and tags that the subscription follows. The delay
+/// limits the subscription's total read rate, because indexes may change constantly.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A subscription's change notifications and read position for one author, tag or shard index.
+/// A subscription's state for one author, tag or shard index that it follows. Holds a watch that
+/// signals changes, and the position of the next record to read.
 struct WatchCursor {
     entity: EntityId,
     watch: EntityWatch,
-    /// Sequence number of the next newly stored record that the subscription will read.
+    /// Sequence number at which the subscription continues reading new records. Records are
+    /// numbered in the order in which they were stored.
     next_seq: u64,
 }
 
@@ -120,8 +122,9 @@ impl SubscriptionHandler {
             return Ok(Some(ResultCode::TEMPORARY_ERROR));
         };
         let watches = watches?;
-        // First send the records that are already stored, which are those below these sequence
-        // numbers. `stream_updates` sends all later records.
+        // First send the matching records that were stored before the subscription started. Their
+        // sequence numbers are lower than the numbers in `end_seqs`. Afterward, `stream_updates`
+        // sends all newer records.
         let end_seqs: BTreeMap<_, _> =
             watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
         let mut backfill =
@@ -140,8 +143,9 @@ impl SubscriptionHandler {
         }
         drop((backfill, end_seqs, reader));
         writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
-        // Follow each author, tag or shard concurrently. If one fails, the child token stops the
-        // others once they have finished their current writes.
+        // Send the new records of all authors, tags and shards concurrently. If sending fails for
+        // one of them, the child token is cancelled. The other futures then finish their current
+        // writes and stop.
         let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
         let results = join_all(
             watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
@@ -153,17 +157,18 @@ impl SubscriptionHandler {
 
     async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
         let mut watch = self.entities.watch(&entity)?;
-        // Wait for the first notification, which confirms that notifications are active. No change
-        // after the following read can then be missed.
+        // Wait for the watch's first notification, which confirms that the watch is active. Read
+        // the sequence number only afterward, so that the watch reports every change after that
+        // read.
         watch.changed().await;
         let next_seq =
             self.entities.read(&entity, self.timeout.deadline(), scan_plan::next_seq).await?;
         Ok(WatchCursor { entity, watch, next_seq })
     }
 
-    /// Sends the subscriber each new matching record from one author, tag or shard index. Records
-    /// are tracked by sequence numbers that survive a change of Raft leader, so no record is
-    /// missed.
+    /// Sends the subscriber each new matching record from one author, tag or shard index. No record
+    /// is missed when the Raft leader changes, because the read position is a sequence number that
+    /// stays valid on the new leader.
     async fn stream_updates(
         &self,
         subscriber: &Subscriber<'_>,
@@ -205,12 +210,13 @@ impl SubscriptionHandler {
         let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
         let reader = client.reader();
         let is_index = cursor.entity.kind == INDEX_KIND;
-        // Count the check for new records as a small read toward the client's rate limit. If the
-        // limit is exceeded, the caller retries later, so records are delayed but not lost.
+        // Checking for new records counts as a fraction of one read toward the client's rate limit.
+        // If the limit is exceeded, the caller retries later, so records are delayed but not lost.
         self.read_limiter
             .charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
-        // If the subscriber is so far behind that the shard has discarded its next entries, end the
-        // subscription with an error. Otherwise, it would silently miss records.
+        // A shard keeps only the latest entries in its feed of new records. If the subscriber has
+        // fallen so far behind that unread entries were discarded, end the subscription with an
+        // error. Otherwise, the subscriber would miss records without knowing it.
         let arrivals =
             self.entities.read(&cursor.entity, self.timeout.deadline(), arrivals).await?;
         let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 /// Maximum number of authors, tags and shards that the subscriptions from one IP address may follow
 /// in total. This is enough for about 20 users who each follow 100 authors.
 const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
-/// Maximum number of authors, tags and shards that all Mosaic subscriptions on a node may follow in
-/// total. Each needs one registration for change notifications, and this is less than half of what
-/// a node supports.
+/// Maximum total number of authors, tags and shards that all Mosaic subscriptions on a node may
+/// follow. Following one of them takes one watch (a registration for change notifications). This
+/// limit is less than half of the watches that a node supports.
 const MAX_WATCHES: usize = 40_000;
 
 /// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
@@ -27,8 +27,8 @@ struct WatchCounts {
     by_client: HashMap<ClientAddr, usize>,
 }
 
-/// One subscription's share of the node's limit on followed authors, tags and shards. Dropping the
-/// permit releases the share.
+/// Permit for one subscription to follow a number of authors, tags and shards. That number counts
+/// toward the node's limit until the permit is dropped.
 pub(crate) struct WatchPermit {
     quota: Arc<WatchQuota>,
     client_addr: ClientAddr,
@@ -36,8 +36,8 @@ pub(crate) struct WatchPermit {
 }
 
 impl WatchQuota {
-    /// Reserves quota for a subscription from this IP address to follow `count` authors, tags or
-    /// shards. Returns `None` if that would exceed the quota.
+    /// Returns a permit for a subscription to follow `count` authors, tags or shards. Returns
+    /// `None` if the client's IP address would then follow more than its quota allows.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client_addr: ClientAddr,
@@ -45,8 +45,8 @@ impl WatchQuota {
     ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
         let client_count = counts.by_client.get(&client_addr).copied().unwrap_or_default() + count;
-        // The limit per IP address shrinks as the node's total quota fills, so that one client
-        // cannot take all that remains.
+        // Lower the limit per IP address as the node gets closer to `MAX_WATCHES`. One client then
+        // cannot take all of the node's remaining capacity for subscriptions.
         let free = MAX_WATCHES.saturating_sub(counts.total);
         if client_count
             > (client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize)
@@ -94,8 +94,8 @@ mod tests {
         assert!((10..19).contains(&others.len()), "{}", others.len());
         assert!(
             quota.try_acquire(client_addr(201), 64).is_some(),
-            "some of the watch quota should remain for a new client after others have taken all \
-             they can"
+            "a new client should still be able to subscribe after other clients have reached \
+             their limits"
         );
         drop(permits);
         assert!(quota.try_acquire(client_addr(1), 100).is_some());

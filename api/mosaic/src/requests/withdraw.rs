@@ -1,7 +1,9 @@
-//! Handles withdrawals, with which users delete their published records and blobs.
+//! Handles withdrawals. A withdrawal is a user's request to delete records and blobs that the user
+//! has published.
 //!
-//! Mosaic has no delete message, so the request is a record, which every transport can carry. The
-//! record is never stored. See [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
+//! Mosaic has no message type for deletion. The request is therefore sent as a record, because
+//! every transport can carry records. The server never stores that record. See
+//! [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
 
 use std::sync::Arc;
 
@@ -63,8 +65,9 @@ impl WithdrawalHandler {
         }
     }
 
-    /// Removes the records and blobs that a verified withdrawal lists. An empty list removes all of
-    /// the author's data up to the withdrawal's timestamp.
+    /// Removes the records and blobs that a user's deletion request (withdrawal) lists. The
+    /// request's signature must already be verified. If the list is empty, removes all of the
+    /// user's data up to the request's timestamp.
     pub(crate) async fn handle_withdrawal(
         &self,
         client: &Client,
@@ -74,8 +77,9 @@ impl WithdrawalHandler {
         let Some((server, references)) = request.payload().split_first_chunk() else {
             return Ok(ResultCode::INVALID);
         };
-        // The deletion request must be signed by the author's master key and must name this server.
-        // Without the name, another server that received the request could replay it here.
+        // The deletion request must be signed by the author's master key. It must also contain this
+        // server's public key. Otherwise, another server that received the request could replay it
+        // here.
         if request.signer() != user || *server != self.identity.load_or_create().await?.0 {
             return Ok(ResultCode::UNAUTHORIZED);
         }
@@ -109,8 +113,8 @@ impl WithdrawalHandler {
         }
         for reference in references {
             self.read_limiter.charge_reads(&client.addr, 1)?;
-            // Limit the deletion to the user's own data: records that the user wrote, and the
-            // user's ownership of blobs.
+            // A user may delete only their own data. So remove a record only if the user wrote it.
+            // For a blob, only remove the user from the blob's owners.
             let reference = Reference(*reference);
             let removed = match reference.as_blob_hash().filter(|hash| *hash != user.0) {
                 Some(hash) => self.blobs.withdraw_blob(&hash, &user).await?,

@@ -74,8 +74,9 @@ async fn encryption_server_serves_blob_only_to_owner_and_recipients() {
     assert_eq!(upload_picture(&node, Some(3), b"knows the hash").await, ResultCode::INVALID);
     assert!(!can_download_picture(&node, Some(2)).await);
     let url = format!("blob:{}", blake3::hash(PICTURE));
-    // User 1 uploaded the blob and sends a link to user 2, which grants access. User 3 sends a link
-    // to user 3, which must not grant access, because user 3 did not upload the blob.
+    // Send two messages that link to the blob. User 1 uploaded the blob, so the message from user 1
+    // gives user 2 access. User 3 did not upload the blob, so a message from user 3 to themselves
+    // must not give access.
     for (from, to) in [(user_key(1), user_key(2)), (user_key(3), user_key(3))] {
         let image = [77, 0, 0x25, 0, 0, 0, 0, 0];
         let tags = &[&Tag::notify(&to.public_key())[..], &image, url.as_bytes()].concat();

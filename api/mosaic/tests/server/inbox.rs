@@ -11,8 +11,8 @@ use crate::{
     with_timeout,
 };
 
-/// Starts a server for user 1 and publishes three records that notify that user. User 1 writes the
-/// first, and an outside user writes the other two.
+/// Starts a server whose only user is user 1, and publishes three records that notify user 1. User
+/// 1 writes the first record. User 2, who is not a user of the server, writes the other two.
 async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
     let node = TestNode::start_with(|config| MosaicConfig {
         users: UserPolicy::Allowlist,
@@ -32,7 +32,8 @@ async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
     (node, records)
 }
 
-/// Returns the records that `reader` can read, and asserts that gets, queries and HTML pages agree.
+/// Returns the records that `reader` can read. Asserts that `Get` requests, queries and HTML pages
+/// all show the same records.
 async fn visible_records(node: &TestNode, reader: Option<u8>, records: &[Record]) -> Vec<Record> {
     let connection = node.connect(reader.map(user_key).as_ref()).await;
     let (found, _) = get(&connection, &records.iter().map(Record::id).collect::<Vec<_>>()).await;

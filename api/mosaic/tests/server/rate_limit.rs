@@ -1,11 +1,12 @@
-//! Tests that queries and subscriptions are charged for the work that they cause.
+//! Tests that the work caused by queries and subscriptions counts toward the client's rate limit.
 
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
 use crate::{TestNode, draft, publish, query, user_key, with_timeout};
 
-/// Number of queries to send, which is below the burst limit of 5,000 reads per address.
+/// Number of queries to send. This is below the burst limit of 5,000 reads per IP address, so the
+/// number of queries alone does not exceed the rate limit.
 const QUERIES: usize = 1_000;
 
 /// Returns a 64 KB filter that matches nothing. A client can send about 80 such queries at once
@@ -70,8 +71,9 @@ async fn rate_limited_subscription_misses_no_records() {
             MosaicMessage::LocallyComplete([id, 1])
         );
     }
-    // Publish 1 MB records that only their author may read. The subscriptions read 64 MB in total
-    // for each record without delivering it, and those reads must count toward the rate limit.
+    // Publish 1 MB records that only their author may read. Each subscription reads every record
+    // but does not deliver it, so one record causes 64 MB of reads. Check that these reads count
+    // toward the client's rate limit.
     let mut is_limited = false;
     for time in 0..25 {
         let record = RecordDraft { kind: Kind(0), ..draft(&author, time, &[7; 1_000_000]) };

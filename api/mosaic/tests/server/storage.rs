@@ -18,7 +18,8 @@ const AUTHOR_ONLY: Kind = Kind(0);
 const OK: ResultCode = ResultCode::ACCEPTED;
 const FULL: ResultCode = ResultCode::TEMPORARY_ERROR;
 
-/// Uploads a blob of `bytes` times the byte `fill`, authenticated as `client`.
+/// Uploads a blob of length `bytes` in which every byte is `fill`. `client` selects the test user
+/// to authenticate as.
 async fn upload(node: &TestNode, client: Option<u8>, fill: u8, bytes: usize) -> ResultCode {
     let blob = vec![fill; bytes];
     let submission = MosaicMessage::BlobSubmission(blake3::hash(&blob).into(), blob.into());
@@ -29,7 +30,8 @@ async fn upload(node: &TestNode, client: Option<u8>, fill: u8, bytes: usize) -> 
     }
 }
 
-/// Submits a new record of `author`, authenticated as `client`.
+/// Submits a new record written by the test user `author`. `client` selects the test user to
+/// authenticate as.
 async fn store(
     node: &TestNode,
     client: Option<u8>,

@@ -10,8 +10,9 @@ use crate::{
     draft, get, now, publish, query, submit, user_key,
 };
 
-/// Returns a key schedule that lists user 2's key with the given marker and time. `attester` signs
-/// the subkey's attestation.
+/// Returns a key schedule (list of subkeys) with user 2's key as its only subkey. `marker` and
+/// `since` set whether and from when the subkey is revoked. `attester` is the key that signs the
+/// statement that the subkey belongs to `master`.
 pub(crate) fn schedule(
     master: &SecretKey,
     time: u64,
@@ -97,7 +98,8 @@ async fn subkey_revocation_applies_by_time_of_receipt() {
     )
     .await;
     assert!(!is_served().await, "a revocation should persist after a schedule omits the subkey");
-    // The revoked subkey signed a version of the profile with a future timestamp. The server must
-    // still accept the user's own update, although its timestamp is older.
+    // Before it was revoked, the subkey signed a version of the user's profile with a future
+    // timestamp. Publish a version signed by the master key. The server must accept this version,
+    // although its timestamp is older.
     publish(&connection, &profile(now().0), &master).await;
 }

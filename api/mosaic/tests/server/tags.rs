@@ -24,8 +24,8 @@ async fn find_by_tags(node: &TestNode, reader: u8, tags: &[u8]) -> Vec<Record> {
 
 #[tokio::test]
 async fn private_message_reaches_all_twelve_recipients() {
-    // Only the last of the 12 recipients is a user of this server. The message must still be stored
-    // for all of them.
+    // Send a private message to 12 recipients, of which only the last is a user of this server. All
+    // 12 recipients must be able to find the message.
     let node =
         TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
             .await;

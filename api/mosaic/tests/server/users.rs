@@ -36,8 +36,9 @@ async fn server_accepts_only_records_by_or_for_its_users() {
         (&outsider, private, &to_member, ResultCode::UNAUTHORIZED),
         (&outsider, Kind::REPLY_COMMENT, &to_member, ResultCode::ACCEPTED),
         (&outsider, direct_message, &to_member, ResultCode::ACCEPTED),
-        // A key schedule (list of subkeys) is accepted even from an author who is not a user of
-        // this server. The server needs it to verify replies signed with that author's subkeys.
+        // The server must accept a key schedule (list of subkeys) even from an author who is not
+        // one of its users. The server needs the schedule to verify replies that the author signs
+        // with a subkey.
         (&outsider, Kind::KEY_SCHEDULE, &[], ResultCode::ACCEPTED),
     ] {
         let record = RecordDraft { kind, tags, ..draft(author, 5, b"x") }.sign(author).unwrap();

@@ -57,7 +57,7 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     let inbox = [FilterElement::IncludedTags(tags.clone().into())];
     while !query(&connection, 0, &inbox).await.0.is_empty() {}
 
-    // A withdrawal addressed to another server must be rejected.
+    // The server must reject a deletion request that contains the public key of another server.
     let wrong_server = withdraw_at(other.public_key(), &connection, &author, &[]).await;
     assert_eq!(wrong_server, ResultCode::UNAUTHORIZED);
     let future_dated = Timestamp(now().0 + 60_000_000_000);
@@ -78,8 +78,8 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     assert_eq!(query(&connection, 0, &by_author).await, (vec![], ResultCode::SUCCESS));
     assert_eq!(submit(&connection, &large).await, ResultCode::UNAUTHORIZED);
     assert_eq!(get(&connection, &[foreign.id()]).await, (vec![foreign], ResultCode::SUCCESS));
-    // The request to delete all records covers only older records. A record created after it is
-    // accepted.
+    // The request to delete all records applies only to records created before that request. The
+    // server must still accept a record that is created later.
     let later = RecordDraft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
     publish(&connection, &later, &author).await;
     let unknown = user_key(3);

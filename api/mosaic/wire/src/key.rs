@@ -144,7 +144,8 @@ mod tests {
         assert!(SecretKey::new(&[7; 32]).public_key().is_valid());
         let mut identity = [0; 32];
         identity[0] = 1;
-        // A non-canonical encoding of the identity point, with 2^255 - 19 added.
+        // Build a non-canonical encoding of the curve's identity point, by adding the field modulus
+        // 2^255 - 19 to its y coordinate.
         let mut unreduced = [0xff; 32];
         (unreduced[0], unreduced[31]) = (0xee, 0x7f);
         // The point with y = 3 is on the curve, so only the non-canonical encoding makes this key

@@ -22,15 +22,16 @@ const ATTESTATION_PREFIX: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
 const REVOKED: u8 = 0x40;
 /// Marker for a subkey that is revoked from the entry's timestamp onward.
 const REVOKED_SINCE: u8 = 0x41;
-/// Marker for a retired subkey, which may not sign new records.
+/// Value of the marker field in a key schedule entry for a subkey that is no longer in use. Such a
+/// subkey may not sign new records.
 const OUT_OF_USE: u8 = 0x4f;
 
-/// Returns each subkey in a key schedule (a user's list of subkeys), with the time until which the
-/// subkey is valid.
+/// Returns the subkeys in a key schedule (a user's list of subkeys). The result maps each subkey to
+/// the time until which it is valid.
 ///
-/// Active subkeys map to [`Timestamp::MAX`], and fully revoked subkeys map to 0. The map is empty
-/// if the author's master key did not sign the schedule, or if the schedule's entries cannot be
-/// parsed.
+/// That time is [`Timestamp::MAX`] for an active subkey, and 0 for a subkey whose past signatures
+/// are revoked too. The map is empty if the author's master key did not sign the schedule, or if
+/// the schedule's entries cannot be parsed.
 pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
     let is_self_signed = schedule.signer() == schedule.author() && !schedule.is_compressed();
     is_self_signed.then(|| parse_subkeys(schedule)).flatten().unwrap_or_default()
@@ -48,8 +49,9 @@ fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
             (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
             _ => continue,
         };
-        // A subkey may appear in this payload entry but not in the record's tags, which list the
-        // authorized subkeys. Such a subkey expires no later than the record's timestamp.
+        // The record's tags list the authorized subkeys. If this entry's subkey is missing from the
+        // tags, the subkey is not active. In that case, let it expire at the record's timestamp at
+        // the latest.
         let key = PublicKey(*entry.get(KEY_OFFSET..)?.first_chunk()?);
         let current = keys.entry(key).or_insert(schedule.timestamp());
         *current = valid_until.min(*current);

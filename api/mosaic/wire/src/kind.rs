@@ -30,7 +30,8 @@ pub enum ReadAccess {
 }
 
 impl Kind {
-    /// A list of a user's subkeys, signed by the master key.
+    /// Record kind for the list of subkeys that may sign for a user. The user's master key signs
+    /// the record.
     pub const KEY_SCHEDULE: Self = Self(0x0000_0000_0001_000e);
     /// A short public post that starts a thread.
     pub const MICROBLOG_ROOT: Self = Self(0x0000_0001_0001_001c);

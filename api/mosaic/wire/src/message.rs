@@ -48,7 +48,7 @@ impl ResultCode {
     pub const UNAUTHORIZED: Self = Self(33);
     /// The request is malformed or invalid.
     pub const INVALID: Self = Self(36);
-    /// The query is too broad.
+    /// The query's filter is too broad, so the server will not run the query.
     pub const TOO_OPEN: Self = Self(37);
     /// The request or its content is too large.
     pub const TOO_LARGE: Self = Self(38);
@@ -106,8 +106,8 @@ impl MessageHeader {
                 (32, 32 + MAX_BLOB_BYTES)
             }
             MosaicMessage::HELLO_AUTH => (64, 64),
-            // All other known message types have no body. Unknown types also get a length of 0,
-            // because their body is never read.
+            // All other known message types have no body. Use a body length of 0 for unknown types
+            // too, because the body of an unknown message is never read.
             _ => (0, 0),
         };
         let body =
@@ -176,8 +176,8 @@ pub enum MosaicMessage {
     /// The client's greeting, with its highest protocol version and the application ids that it
     /// wants to use.
     Hello(u8, Vec<u32>),
-    /// A signature of the server's nonce, with which a WebSocket client proves that it owns its
-    /// key.
+    /// Authenticates a WebSocket client. Holds the client's signature of a nonce from the server,
+    /// which proves that the client owns its key.
     HelloAuth([u8; 64]),
     /// Requests records by id or address.
     Get(QueryId, Vec<Reference>),

@@ -14,8 +14,8 @@ use crate::{
 pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
 /// Size of the fixed record header, which precedes the tags.
 const HEADER_BYTES: usize = 152;
-/// Offset in an encoded record at which the signed bytes start. They end after the payload's
-/// padding.
+/// Offset of the first byte that the signature covers in an encoded record. The signed range
+/// extends to the end of the payload, including the payload's padding.
 const SIGNED_OFFSET: usize = 48;
 /// Flag in byte 136 of a record: the payload is compressed with Zstandard.
 const FLAG_COMPRESSED: u8 = 0x01;
@@ -180,9 +180,10 @@ impl Record {
         Tags::parse(self.tag_section()).expect("the tags were validated when the record was parsed")
     }
 
-    /// Returns `true` if the record's kind allows `reader` to read it. With
-    /// [`ReadAccess::Notified`], only the users named in the record's notify tags may read it. The
-    /// author is no exception.
+    /// Returns `true` if the record's kind allows `reader` to read the record.
+    ///
+    /// With [`ReadAccess::Notified`], only the users named in the record's notify tags may read the
+    /// record. Even the author may read it only if such a tag names the author.
     pub fn is_readable_by(&self, reader: Option<&PublicKey>) -> bool {
         match self.kind().read_access() {
             Some(ReadAccess::Public) => true,

@@ -34,8 +34,9 @@ impl Reference {
         })
     }
 
-    /// Creates a blob reference from 16 `ff` bytes and the blob's hash. Valid only in a
-    /// [`Kind::WITHDRAWAL`] record.
+    /// Creates a reference to the blob with this hash. The reference consists of 16 bytes with the
+    /// value `0xff`, followed by the hash. Such a reference is valid only in a [`Kind::WITHDRAWAL`]
+    /// record.
     pub fn from_blob_hash(hash: &[u8; 32]) -> Self {
         let mut bytes = [0xff; 48];
         bytes[16..].copy_from_slice(hash);

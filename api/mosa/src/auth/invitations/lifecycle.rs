@@ -15,7 +15,8 @@ use crate::entity_list::scan_list;
 
 /// Maximum number of invitations in a listing, which is ordered by id.
 pub(super) const MAX_LISTED: usize = 1_000;
-/// Key range of all redemption rows. In ASCII, '0' is the character after '/'.
+/// Key range of the rows that record which devices have used an invitation. The range covers all
+/// keys that start with `guest/`, because '0' follows '/' in ASCII.
 const REDEMPTION_RANGE: [&str; 2] = ["guest/", "guest0"];
 
 /// Error returned when an invitation cannot be redeemed. Clients are not told why an invitation is
@@ -55,9 +56,10 @@ pub(crate) fn redeem(
     let mut invitation: InvitationRow = txn.get("")?.ok_or(InvitationError::Invalid)?;
     let row_key = redemption_key(device);
     if let Some(redemption) = txn.get::<RedemptionRow>(&row_key)? {
-        // This device id has used the invitation before. Accept it even with a different public
-        // key, because the relay decides later which key owns the id. An operator may have
-        // reassigned the id, or the first key may not have registered yet.
+        // This device id has used the invitation before, so accept the request, even if the public
+        // key is different. The key may differ because an operator has reassigned the id, or
+        // because the first key has not registered yet. The relay decides later which key owns the
+        // id.
         if !redemption.is_repeated {
             txn.put(row_key, &RedemptionRow { is_repeated: true, ..redemption });
         }
@@ -212,8 +214,9 @@ mod tests {
         let mut entity = invitation(1);
         assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
         assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()));
-        // Two keys tried to register as alice, and the second key succeeded. The failed request now
-        // tries to undo its use of the invitation, but the invitation must stay used up.
+        // Two keys used the invitation to register as alice, and only the second key succeeded.
+        // Undo the first key's use of the invitation. The invitation must still be used up, because
+        // alice is registered.
         let alice = DeviceId::new("alice").unwrap();
         entity.transact(|txn| undo_redemption(txn, &alice, &[1; 32])).unwrap();
         assert_eq!(try_redeem(&mut entity, "bob", 3), Err(InvitationError::Invalid));
@@ -231,7 +234,8 @@ mod tests {
         assert_eq!(
             try_redeem(&mut entity, "bob", 1),
             Err(InvitationError::Invalid),
-            "an undo with a different key should not free the slot"
+            "undoing with a different public key should not make the invitation usable by \
+             another device"
         );
         undo(&mut entity, "alice", 1);
         undo(&mut entity, "alice", 1);

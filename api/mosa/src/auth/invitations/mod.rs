@@ -1,8 +1,11 @@
 //! Invitations, which let an operator control which devices may register.
 //!
-//! Each invitation is an entity keyed by the hash of its token, so stored data does not reveal a
-//! usable token. It admits a limited number of devices until it expires, and an admitted device may
-//! register again. Invitations report their state to a separate list entity, which operators read.
+//! An invitation allows a limited number of devices to register before it expires. A device that
+//! has used an invitation may use it again.
+//!
+//! Each invitation is stored as an entity whose key is the hash of the invitation token. The stored
+//! data therefore does not reveal a usable token. A separate entity lists all invitations for
+//! operators, and each invitation sends its changes to that entity.
 
 mod lifecycle;
 mod routes;

@@ -110,7 +110,7 @@ impl InvitationService {
         if ttl.is_zero() || ttl > MAX_TTL {
             return Err(out_of_range(
                 "seconds",
-                format!("must be between 1 and {}", MAX_TTL.as_secs()),
+                format!("must be between 1 and {} seconds", MAX_TTL.as_secs()),
             ));
         }
         if note.chars().count() > MAX_NOTE_CHARS || note.chars().any(char::is_control) {

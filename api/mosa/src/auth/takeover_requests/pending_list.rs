@@ -15,15 +15,18 @@ use crate::entity_list::{eviction_candidate, scan_list};
 
 /// Entity kind of the single entity that lists all takeover requests.
 const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
-/// Lifetime of a takeover request. A day is long enough for the user to contact the operator.
+/// Lifetime of a request to move a device id to a new key (a takeover request). A day is long
+/// enough for the user to contact the operator.
 const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of pending requests to take over a device id. When the list is full, the device
 /// id with the most requests loses its oldest request.
 pub(super) const MAX_REQUESTS: usize = 1_000;
-/// Exclusive upper bound for scanning release codes. In ASCII, ':' sorts after all digits.
+/// Exclusive upper bound of the row keys in the list of device takeover requests. Each row key is a
+/// numeric code, and ':' sorts after all digits in ASCII.
 const CODES_END: &str = ":";
 
-/// A pending request to take over a device id, stored under its release code.
+/// A pending request to move a device id to a new public key. The row key is the release code,
+/// which the user gives to the operator to get the request approved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TakeoverRequest {
     pub(super) device: DeviceId,
@@ -35,7 +38,8 @@ pub(super) struct TakeoverRequest {
 }
 impl Row for TakeoverRequest {}
 
-/// Timer message that fires when the request with this release code expires.
+/// Timer message that fires when a request to take over a device id expires. Holds the numeric code
+/// that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RequestExpired(String);
 impl Row for RequestExpired {}
@@ -45,7 +49,8 @@ pub(crate) fn list_entity() -> EntityId {
     EntityId::new(TAKEOVER_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// Adds a takeover request, or restarts its lifetime if it already exists.
+/// Adds a request to take over a device id. If the request already exists, restarts the request's
+/// expiry timer.
 pub(super) fn add_request(
     txn: &mut Transaction<'_>,
     code: &str,
@@ -69,14 +74,16 @@ pub(super) fn add_request(
     Ok(())
 }
 
-/// Returns all pending takeover requests, ordered by release code.
+/// Returns all pending requests to take over a device id, ordered by the numeric code that
+/// identifies each request.
 pub(super) fn list_requests(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, TakeoverRequest)>, TxnError> {
     scan_list(txn, ["", CODES_END], usize::MAX)
 }
 
-/// Removes all takeover requests for a device id after one of them was approved.
+/// Removes all pending requests to take over this device id. Called after an operator has approved
+/// one of the requests.
 pub(super) fn remove_for_device(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -154,8 +161,8 @@ mod tests {
             (after.len(), codes.collect::<Vec<_>>()),
             (MAX_REQUESTS, vec!["00000000", "00000002"])
         );
-        // bob's request is the oldest in the full list. It must not be evicted, because it is his
-        // only request and another device id has many.
+        // Make bob's request the oldest in the full list, then add one more request. bob's request
+        // must not be evicted, because eviction picks the device id that has the most requests.
         let bob = TakeoverRequest {
             device: DeviceId::new("bob").unwrap(),
             public_key: [2; 32],

@@ -48,8 +48,11 @@ impl TakeoverService {
         }
     }
 
-    /// Records a takeover request for an id that is bound to another key. Returns the error for the
-    /// client, including a release code if the request was recorded.
+    /// Handles a registration whose device id already belongs to another key. Records a request to
+    /// take over the id, and returns the error for the client.
+    ///
+    /// If the request was recorded, the error includes a release code. The user gives that code to
+    /// the operator, who can then approve the request.
     pub(crate) async fn reject_taken_id(
         &self,
         ctx: &RequestContext,
@@ -95,7 +98,8 @@ impl TakeoverService {
         Ok(format!("{:08}", digest % 100_000_000))
     }
 
-    /// Approves a takeover request by binding the device id to the requesting phone's key.
+    /// Handles an operator's approval of a request to take over a device id. Assigns the device id
+    /// to the public key of the phone that made the request.
     pub(crate) async fn release_device(
         &self,
         ctx: &mut RequestContext,
@@ -133,7 +137,7 @@ impl TakeoverService {
                 code,
             )
             .await?;
-        tracing::info!("device id released by operator");
+        tracing::info!("operator approved the takeover of a device id by a new key");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 

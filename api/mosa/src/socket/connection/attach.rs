@@ -1,4 +1,5 @@
-//! Attaching and detaching devices on a shared connection, and delivering their messages.
+//! Lets devices join (attach to) and leave (detach from) a shared WebSocket connection, and
+//! delivers messages to those devices.
 
 use std::{sync::Arc, task::Context};
 
@@ -23,8 +24,10 @@ use crate::{
 };
 
 impl DeviceConnection {
-    /// Returns the attached device that sent a frame, or `None` for the connection's own device.
-    /// `sender_id` is ignored if the client has never attached a device.
+    /// Returns the device on this shared connection that the frame's `sender_id` field names.
+    /// Returns `None` if the sender is the device that opened the connection.
+    ///
+    /// If the client has never sent an `attach` frame, `sender_id` is ignored.
     pub(super) fn attached_sender(
         &self,
         object: &JsonObject<'_>,
@@ -125,26 +128,30 @@ impl DeviceConnection {
         Ok(())
     }
 
-    /// Processes the client frame that had to wait until earlier `attach` requests had finished, if
-    /// there is one.
+    /// Processes the postponed client frame, if there is one. A frame is postponed when it arrives
+    /// while `attach` requests are still adding devices to the connection.
     pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
         let Some(text) = deferred else { return };
-        let object = JsonObject::parse(text.as_bytes())
-            .expect("the frame was parsed before it was deferred");
+        let object = JsonObject::parse(text.as_bytes()).expect(
+            "the postponed frame is valid JSON, because it was already parsed when it \
+                 arrived",
+        );
         self.on_frame(&text, &object, out, cx);
     }
 
-    /// Removes from this shared connection the devices whose mailbox subscriptions the cluster has
-    /// closed. This works even if the client has stopped reading from the socket.
+    /// Removes a device from this shared connection if the cluster has closed the device's mailbox
+    /// subscription. Checks all devices, and works even if the client has stopped reading from the
+    /// socket.
     pub(super) fn detach_closed(&mut self, out: &mut SendBuffer) {
         if self.attached_devices.is_none() {
             return;
         }
         for (attached, reason) in self.send_queue.take_closed() {
             if reason == CloseReason::NodeRestarting {
-                // The device's subscription was closed because the node is restarting. That affects
-                // every device, so shut down the whole connection gracefully.
+                // The cluster closed this device's subscription because the node is restarting. The
+                // restart affects every device on this connection, so shut down the whole
+                // connection gracefully.
                 self.start_drain();
                 continue;
             }

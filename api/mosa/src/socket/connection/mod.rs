@@ -1,5 +1,5 @@
-//! An authenticated WebSocket connection: handles client frames, delivers messages and tracks
-//! acknowledgements.
+//! An authenticated WebSocket connection of a device. The connection handles the client's frames,
+//! delivers messages, and tracks which messages the client has acknowledged.
 
 mod attach;
 mod throttle;
@@ -43,24 +43,27 @@ use crate::{
     },
 };
 
-/// Timeout for forwarding an ephemeral frame. Real-time data is useless after this delay.
+/// Timeout for forwarding a real-time (ephemeral) frame to its recipient. After this delay, the
+/// frame's data is too old to be useful.
 const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum size of an ephemeral frame in bytes. This is half of a recipient's queue capacity for
-/// such frames.
+/// Maximum size of a real-time (ephemeral) frame, in bytes. This is half of the space that a
+/// recipient's send queue has for such frames.
 const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
-/// Time for which a draining connection waits for pending requests and Pongs. Requests take
-/// milliseconds, and a Pong takes one round trip.
+/// Time for which a connection that is shutting down waits for its cluster requests to finish, and
+/// for the client's WebSocket Pongs. A short time is enough, because requests take milliseconds and
+/// a Pong takes one round trip.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a connection that is shutting down waits for its unfinished cluster requests,
 /// after it has stopped reading client frames.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between `unavailable` frames about the same recipient.
 const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of sender and recipient pairs for which the connection remembers a recent
-/// `unavailable` frame. They are remembered to limit how often that frame is sent.
+/// Maximum number of remembered `unavailable` frames per connection. The connection remembers when
+/// it last sent this frame for each pair of sender and recipient, so that it can limit how often
+/// the frame is sent.
 const MAX_UNAVAILABLE_NOTICES: usize = 256;
-/// Maximum number of delivered but unacknowledged messages per connection. At the limit, delivery
-/// pauses until the client responds to a Ping.
+/// Maximum number of messages per connection that were delivered but not yet acknowledged. At the
+/// limit, delivery pauses until the client acknowledges messages by answering a WebSocket Ping.
 const MAX_UNACKNOWLEDGED: usize = 4_096;
 /// Maximum number of unanswered WebSocket Pings that ask the client to confirm messages. One Pong
 /// also answers all earlier Pings.
@@ -71,8 +74,9 @@ enum Completion {
     /// Result of sending a message. The fields are the message id, the sender if it is an attached
     /// device on a shared connection, and the result.
     Sent(MessageId, Option<DeviceId>, Result<Accepted, RelayError>),
-    /// Result of forwarding a real-time frame that is never stored. The fields are the sender if it
-    /// is an attached device on a shared connection, the recipient, and the result.
+    /// Result of forwarding a real-time frame, which is never stored. The fields are the sender,
+    /// the recipient and the result. The sender is `None` if it is the device that opened the
+    /// connection.
     Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
     /// Result of authenticating a device that wants to join this connection. The other fields are
     /// the device id that the client named, and the messages that the device received on an earlier
@@ -80,15 +84,17 @@ enum Completion {
     Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
 }
 
-/// An in-flight request. Resolves to its result and the number of reserved bytes to release.
+/// An unfinished request to the cluster. The future returns the request's result, and the number of
+/// bytes of memory that were reserved for the request and can now be released.
 type RequestFuture = BoxFuture<'static, (Completion, usize)>;
 
 /// Progress of a connection's graceful shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DrainPhase {
     NotDraining,
-    /// First phase of the shutdown: no more messages are delivered. Until this deadline, the
-    /// connection waits for its cluster requests to finish and for the client's Pongs.
+    /// First phase of the connection's shutdown, in which no more messages are delivered. The
+    /// connection waits for its cluster requests to finish and for the client's WebSocket Pongs.
+    /// The field is the deadline for this phase.
     Quiescing(Instant),
     /// Second phase of the shutdown: client frames are no longer read. Until this deadline, the
     /// connection waits for its cluster requests to finish.
@@ -110,9 +116,9 @@ struct AckPing {
 /// has not yet answered.
 #[derive(Default)]
 struct Unacknowledged {
-    /// Priority and sequence number of each unconfirmed message, and a flag. If the flag is `true`,
-    /// a Pong acknowledges and deletes the message. If it is `false`, the message stays available
-    /// over REST.
+    /// Priority and sequence number of each message that the client has not confirmed yet. The
+    /// `bool` decides what happens when a WebSocket Pong confirms the message. If `true`, the
+    /// message is deleted. If `false`, the message stays available over REST.
     items: VecDeque<(Priority, u64, bool)>,
     /// Number of messages that the client has confirmed with a Pong on this connection. They are no
     /// longer in `items`.
@@ -120,9 +126,10 @@ struct Unacknowledged {
     pings: VecDeque<AckPing>,
 }
 
-/// A running cluster request about the connection's API key. It has one of two purposes: to verify
-/// the key after the client reconnected with a short-lived ticket, or to find out why the key was
-/// revoked.
+/// A running cluster request that checks the connection's API key. The check is made in two cases:
+///
+/// - The client reconnected with a short-lived token, so the API key has not been verified yet.
+/// - The API key was revoked, and the connection needs to know why.
 struct KeyCheck {
     future: BoxFuture<'static, Result<(), RelayError>>,
     /// Messages that the client reported as received on an earlier connection. They are
@@ -160,7 +167,8 @@ pub(super) struct DeviceConnection {
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
     unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
-    /// The attached devices. `None` until the client first tries to attach one.
+    /// The additional devices that share this connection. `None` until the client sends its first
+    /// `attach` frame.
     attached_devices: Option<Box<AttachedDevices>>,
     key_check: Option<Box<KeyCheck>>,
     /// Token buckets that limit the bandwidth of this connection: one for incoming and one for
@@ -190,8 +198,8 @@ impl DeviceConnection {
         let sink = Arc::clone(&send_queue) as Arc<_>;
         let session = service.relay.connect(&principal, received, window, sink);
         let implicit_acks: Vec<AckItem> = match ack_mode {
-            // The client app listed these messages as received on an earlier connection. It does
-            // not send explicit acknowledgements, so treat that list as an acknowledgement.
+            // This client does not send explicit acknowledgements. So acknowledge the messages that
+            // the client reports as received on an earlier connection.
             AckPolicy::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
@@ -262,8 +270,9 @@ impl DeviceConnection {
     }
 
     /// Moves the connection's graceful shutdown to its next phase when the current phase times out.
-    /// After the first timeout, no more client frames are read. After the second, the connection
-    /// closes even if cluster requests are unfinished.
+    ///
+    /// When the first phase times out, the connection stops reading client frames. When the second
+    /// phase times out, the connection closes, even if cluster requests are unfinished.
     pub(super) fn on_deadline(&mut self, out: &mut SendBuffer) {
         match self.drain_phase {
             DrainPhase::Quiescing(_) => {
@@ -282,7 +291,8 @@ impl DeviceConnection {
         out.close(CloseCode::Restart);
     }
 
-    /// Returns `true` if the connection has no pending requests and no Pongs to wait for.
+    /// Returns `true` if the connection has no unfinished cluster requests, and is not waiting for
+    /// the client to confirm messages with a WebSocket Pong.
     fn is_quiescent(&self) -> bool {
         let waits_for_pongs = matches!(self.drain_phase, DrainPhase::Quiescing(_))
             && !self.unacknowledged.items.is_empty();
@@ -445,8 +455,9 @@ impl DeviceConnection {
         Ok(bytes)
     }
 
-    /// Starts a cluster request and polls its future immediately. The cluster orders messages by
-    /// the time at which their futures are first polled, so this keeps the client's order.
+    /// Starts a cluster request by polling its future immediately. The cluster orders messages by
+    /// when their futures are first polled. Polling immediately therefore keeps the messages in the
+    /// order in which the client sent them.
     fn start_request(
         &mut self,
         mut future: RequestFuture,
@@ -591,11 +602,12 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns `true` if a WebSocket Pong may acknowledge the message. This requires that the
-    /// cluster accepted the message at least `pong_grace` after the connection was authenticated.
+    /// Returns `true` if a WebSocket Pong may acknowledge the message. A grace period of
+    /// `pong_grace` starts when the connection is authenticated. A Pong acknowledges only messages
+    /// that the cluster accepted after the grace period.
     ///
-    /// That period is measured with the monotonic clock. A wrong wall clock therefore cannot affect
-    /// messages that are written during the period.
+    /// The grace period is measured with the monotonic clock. The result is therefore always
+    /// `false` during the grace period, even if the wall clock is wrong.
     fn is_pong_final(&self, message: &Message) -> bool {
         let grace = self.service.config.pong_grace;
         let since_grace = self.authenticated_at.elapsed().checked_sub(grace);

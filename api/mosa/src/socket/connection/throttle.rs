@@ -21,9 +21,11 @@ use crate::{
     socket::{attached::SendLock, shared::SocketService},
 };
 
-/// Maximum number of messages from one device on a shared connection that a bandwidth limit may
-/// delay at once. Further messages are rejected, because delayed messages count toward the
-/// connection's limit on unfinished requests, which all devices share.
+/// Maximum number of messages per device that may wait for bandwidth on a shared connection.
+/// Further messages from the device are rejected.
+///
+/// The limit is needed because each waiting message counts as an unfinished request. All devices on
+/// the connection share one limit on unfinished requests.
 const MAX_THROTTLED_MESSAGES: usize = 16;
 
 /// The data needed to delay a message until its sender's bandwidth limit allows it, and then to
@@ -74,8 +76,9 @@ impl DeviceConnection {
         }
     }
 
-    /// Decides whether a bandwidth limit applies to a message on a connection that several devices
-    /// share. Returns the state for delaying the message, or `None` if it can be sent immediately.
+    /// Decides whether a message on a shared connection must be delayed because of a bandwidth
+    /// limit. Returns the data needed to send the message later, or `None` if the message can be
+    /// sent immediately.
     ///
     /// # Errors
     /// Returns a 429 error if too many of the device's messages are already waiting.
@@ -96,9 +99,9 @@ impl DeviceConnection {
                 rate = if rate == 0 { share } else { rate.min(share) };
             }
         }
-        // Count the device's delayed messages, because a new message must wait behind them. Each of
-        // them holds a reference to `send_lock`. Two more references exist: the local variable and
-        // the one stored for the device.
+        // Count the device's delayed messages, because a new message must wait behind them. Each
+        // delayed message holds one reference to `send_lock`, so use the reference count. Subtract
+        // 2 for the local variable and for the reference in the device's state.
         let waiting = Arc::strong_count(&send_lock) - 2;
         if waiting >= MAX_THROTTLED_MESSAGES {
             return Err(codes::RATE_LIMITED.into());
