@@ -40,7 +40,7 @@ pub enum Error {
          node"
     )]
     FailSafe,
-    /// The requested log entries have been purged.
+    /// The requested Raft log entries have already been purged (deleted from the start of the log).
     #[error("log entries up to index {purged} have been purged")]
     Purged {
         /// Index of the last purged entry.
@@ -68,7 +68,8 @@ pub enum Error {
     /// The snapshot was replaced by a newer one. Retry with the newer snapshot.
     #[error("the snapshot was replaced by a newer one")]
     SnapshotSuperseded,
-    /// A snapshot chunk, or the end of the transfer, does not start where the received data ends.
+    /// Snapshot data arrived at the wrong offset. Either a chunk does not directly follow the data
+    /// received so far, or the transfer was finished before all data had arrived.
     #[error("snapshot data is out of order: expected offset {expected}, got {actual}")]
     OutOfOrder {
         /// Byte offset at which the next chunk must start.

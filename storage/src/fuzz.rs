@@ -62,7 +62,8 @@ pub fn log_reader(dir: &Path, input: &[u8]) {
     };
     let Ok((log, report)) = open() else { return };
     let groups = log.groups();
-    // Build segment indexes so that the second open uses them for all intact segments.
+    // Build index files for all intact log segments, so that the second open below reads these
+    // index files instead of the segments.
     while log.build_indexes(4 << 10).expect("the test directory should be writable") > 0 {}
     drop(log);
     let (log, second_report) = open().expect("a log that opened once should open again");
@@ -98,10 +99,11 @@ fn fix_snapshot_checksums(input: &[u8]) -> Vec<u8> {
 /// The Raft group that fuzzed snapshots belong to.
 const GROUP: GroupId = GroupId(2);
 
-/// Writes the input as a snapshot file in the empty directory `dir` and installs it.
+/// Fuzz target for snapshots. Writes the input as a snapshot file in the empty directory `dir`, and
+/// tries to install that snapshot.
 ///
-/// The snapshot must be installed completely or rejected. Writing the installed rows again must
-/// produce the same bytes.
+/// The snapshot must be either installed completely or rejected. If it is installed, a new snapshot
+/// of the installed rows must contain the same bytes.
 pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     let file = fix_snapshot_checksums(input);
     fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file)

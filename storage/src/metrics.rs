@@ -37,7 +37,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (
         "heliograph_storage_state_pages_moved_total",
-        "State pages rewritten so that their value file can be deleted",
+        "Pages of rows that compaction rewrote, so that the file that held them can be deleted",
     ),
     ("heliograph_storage_snapshots_written_total", "Snapshot files written"),
     ("heliograph_storage_snapshot_written_bytes_total", "Bytes of snapshot files written"),
@@ -63,7 +63,11 @@ pub const GAUGES: &[(&str, &str)] = &[
         "heliograph_storage_state_value_files",
         "Number of value files, which store the state database's pages and large values",
     ),
-    ("heliograph_storage_state_value_bytes", "Disk space used by value files, in bytes"),
+    (
+        "heliograph_storage_state_value_bytes",
+        "Disk space in bytes used by the files that store the state database's pages and large \
+         values",
+    ),
     (
         "heliograph_storage_keys",
         "Number of storage keys: normally 1 or 2, plus 1 for each restart since the last key \
@@ -71,8 +75,9 @@ pub const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "heliograph_storage_oldest_key_age_seconds",
-        "Seconds since the key rotation period of the oldest storage key began. Messages \
-         acknowledged before that time cannot be recovered from this disk",
+        "Age in seconds of the oldest storage key, counted from the start of its rotation \
+         period. Messages that were acknowledged longer ago than this cannot be recovered from \
+         this disk",
     ),
 ];
 /// Names and descriptions of the storage histograms.
@@ -95,7 +100,7 @@ pub(crate) fn state_corruption_found() {
     counter!("heliograph_storage_state_corruptions_total").increment(1);
 }
 
-/// Records that an unreadable state database was quarantined.
+/// Counts a state database that was unreadable and was moved aside to be rebuilt.
 pub(crate) fn state_rebuilt() {
     counter!("heliograph_storage_state_rebuilds_total").increment(1);
 }

@@ -1,13 +1,14 @@
 //! The result type shared by all scrubbers, which verify stored data in small steps.
 
-/// Result of one scrub step.
+/// Result of one step of scrubbing, which reads stored data in the background to verify its
+/// checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubStep {
     /// Approximate number of bytes read.
     pub bytes: u64,
     /// Number of corrupt locations found.
     pub corruptions: u32,
-    /// Whether this scrub step reached the end of the stored data. The next step then starts again
-    /// from the beginning.
+    /// Whether this step of the background checksum verification reached the end of the stored
+    /// data. If so, the next step starts again from the beginning.
     pub is_last: bool,
 }

@@ -20,8 +20,9 @@ crate::codes! {
     /// An operator has banned the client's IP address.
     ADDRESS_BANNED = 403 "address_banned", "Your IP address is banned", "Contact the operator of this relay.";
     /// The recovery code is wrong or no longer valid.
-    RECOVERY_INVALID = 403 "recovery_invalid", "The recovery code is not valid", "Check the device id and the recovery code. A code works only once, and only for a \
-         phone that has its own key. Otherwise, ask the operator to release the device id.";
+    RECOVERY_INVALID = 403 "recovery_invalid", "The recovery code is not valid", "Check the device id and the recovery code. Each code works only once, and only for a \
+         phone that has its own key. If you have no valid code, ask the operator to make the \
+         device id available again.";
     /// The recipient does not accept messages from the sender.
     NOT_ACCEPTED = 403 "not_accepted", "The recipient does not accept the message", "Contact the recipient in another way and ask them to approve your device id.";
     /// The route or resource does not exist.
@@ -41,10 +42,10 @@ crate::codes! {
     CONFLICT = 409 "conflict", "The operation conflicts with the cluster's current state", "Check the cluster status, then retry.";
     /// The device has reached its contact limit.
     CONTACTS_FULL = 409 "too_many_contacts", "The device has too many contacts", "Remove contacts that are no longer needed.";
-    /// A device has set too many account recovery codes with only a signature, that is, without
-    /// presenting a valid existing code.
-    RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set recently", "Send a valid code as `recovery_code`, or wait. A replaced recovery code expires after \
-         two weeks.";
+    /// The device has reached its limit of account recovery codes that were set with only a
+    /// signature. Setting another code requires a valid existing code.
+    RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set recently", "To set another recovery code now, send a valid existing code in `recovery_code`. \
+         Otherwise, wait until a replaced code expires, which takes two weeks.";
     /// A device has reached its limit of linked devices.
     LINKS_FULL = 409 "too_many_links", "One of the devices has too many linked devices", "Remove a link that is no longer needed.";
     /// The request requires a body but has none.
@@ -60,7 +61,7 @@ crate::codes! {
     /// The recipient's mailbox is full.
     MAILBOX_FULL = 429 "mailbox_full", "The recipient's mailbox is full", "Wait until the recipient has read some messages, then retry with the same message_id.";
     /// The sender has reached its quota of unread messages.
-    SENDER_FULL = 429 "sender_quota_exceeded", "Your quota for unread messages is exceeded", "Wait until the recipients have read some of your messages, then retry with the same \
+    SENDER_FULL = 429 "sender_quota_exceeded", "Too many of the messages that you sent are still unread", "Wait until the recipients have read some of your messages, then retry with the same \
          message_id.";
     /// The request headers exceed the size or count limit.
     HEAD_TOO_LARGE = 431 "headers_too_large", "The header fields are too large", "Send fewer or shorter header fields.";
@@ -72,8 +73,9 @@ crate::codes! {
     UNAVAILABLE = 503 "unavailable", "The cluster did not reach a quorum in time", "The outcome of the request is unknown. Retry with the same message_id after the time \
          given in Retry-After.";
     /// Storage is too full for large messages or new devices. The request had no effect.
-    NO_SPACE = 507 "no_space", "Not enough storage for large messages or new devices", "The request had no effect. Smaller messages are still accepted from devices registered \
-         at least a day ago. Retry later, or split the message.";
+    NO_SPACE = 507 "no_space", "Not enough storage to accept large messages or to serve new devices", "The request had no effect. Retry later, or split the message into smaller ones. The \
+         relay still accepts small messages from devices that were registered at least a day \
+         ago.";
     /// A disk failed. The outcome of the request is unknown.
     STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The outcome of the request is unknown. Retry with the same message_id, on another node \
          if possible.";

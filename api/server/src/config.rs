@@ -160,7 +160,8 @@ impl Default for ListenerLimits {
             // Browsers send only 1 to 2 KiB of headers. The limit is higher so that a request with
             // an oversized 10 kB id gets an error about the id, and not about the header size.
             max_head_bytes: 32 * 1024,
-            // Browsers and proxies send 10 to 30 headers per request, so 64 is enough.
+            // A limit of 64 headers is enough, because browsers and proxies send only 10 to 30
+            // headers per request.
             max_headers: 64,
             // The request body must have room for 1 MiB of message content (1.34 MiB in Base64), or
             // for a list of 1,000 ids of 128 bytes (131 KiB).
@@ -172,12 +173,13 @@ impl Default for ListenerLimits {
             // 30 s lets a client finish its upload after a short network outage. The timeout also
             // grows with each KiB received, so that slow clients can finish.
             body_timeout: Duration::from_secs(30),
-            // At 12 kbit/s, a client's TCP stack may take 44 s before it opens its window by 64
-            // KiB.
+            // The write timeout is long, because writes to a slow but healthy client can block for
+            // a long time. At 12 kbit/s, a client may need 44 s to read 64 KiB before its TCP stack
+            // accepts more data.
             write_timeout: Duration::from_secs(90),
             drain_timeout: Duration::from_secs(10),
-            // With 25% each, even two frontends under attack leave half of the CPU for message
-            // delivery and replication.
+            // Limit each frontend to 25% of the CPU. Even if two frontends are under attack, half
+            // of the CPU then remains for message delivery and replication.
             frontend_cpu_percent: 25,
         }
     }

@@ -9,8 +9,8 @@ use heliograph_cluster_api::{
 
 use crate::{ServerBuilder, connection::drain::DrainController};
 
-/// Delay between attempts to subscribe to changes of an entity (a group of replicated rows) while
-/// the cluster is not yet available.
+/// Delay before retrying a failed subscription to an entity's changes. An entity is a named set of
+/// replicated rows. Subscribing fails while the cluster is not yet available.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client-facing protocol and its application logic.
@@ -21,7 +21,9 @@ pub trait Frontend: Send + Sync + 'static {
     /// Returns the frontend's name, for error messages.
     fn name(&self) -> &'static str;
 
-    /// Returns the handlers for the frontend's entity kinds. Called before the cluster starts.
+    /// Returns one handler for each kind of entity that this frontend stores in the cluster. An
+    /// entity is a named set of replicated rows, such as an account. This method is called before
+    /// the cluster starts.
     fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
         Vec::new()
     }
@@ -61,8 +63,8 @@ impl FrontendContext {
                         watch.changed().await;
                         on_change().await;
                     },
-                    // Watching the entity fails until the cluster has been formed, so retry after a
-                    // delay.
+                    // Subscribing to the entity's changes fails until the nodes have formed a
+                    // cluster, so retry after a delay.
                     Err(_) => tokio::time::sleep(WATCH_RETRY_INTERVAL).await,
                 }
             }

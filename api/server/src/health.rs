@@ -76,9 +76,9 @@ impl HealthState {
 
     /// Serves the readiness probe `/readyz` on the public client port.
     ///
-    /// A shutdown waits until regular callers of `/readyz` have seen that the node is not ready.
-    /// Only trusted proxies and monitoring networks are tracked for this. Other callers could delay
-    /// a restart, or fill the table of tracked callers.
+    /// The node tracks regular callers of `/readyz`, and delays its shutdown until they have seen
+    /// that it is not ready. On this port, only trusted proxies and monitoring networks are
+    /// tracked. Otherwise, any client could delay a restart or fill the table of tracked callers.
     async fn public_readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let is_trusted = ctx.is_from_proxy() || ctx.is_from(&self.monitoring_networks);
         self.report_readiness(ctx.prober_id().filter(|_| is_trusted), excludes_certificate(ctx))

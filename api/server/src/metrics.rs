@@ -50,13 +50,13 @@ pub const METRICS: MetricSet = MetricSet {
     ],
     histograms: &[(REQUEST_DURATION, "HTTP request duration, by route")],
     labels: &[
-        // Only the `none` route is listed here. The series for real routes are created when those
-        // routes are registered.
+        // Initialize the request metrics only for the label `route="none"`. Each real route creates
+        // its own time series when it is registered.
         (REQUESTS, "route", &["none"]),
         (REQUESTS, "status", &["500", "503"]),
         (REQUEST_DURATION, "route", &["none"]),
-        // Only the `none` frontend is listed here. Each frontend with a CPU limit creates its own
-        // series.
+        // Initialize the CPU throttling counter only for the label `frontend="none"`. Each frontend
+        // that has a CPU limit creates its own time series.
         (THROTTLED, "frontend", &["none"]),
     ],
 };
@@ -75,7 +75,8 @@ pub struct MetricSet {
     pub gauges: Descriptions,
     /// Names and help texts of the histograms.
     pub histograms: Descriptions,
-    /// Label values whose series are initialized at startup.
+    /// The label values for which a time series is created at startup, listed by metric name and
+    /// label name.
     pub labels: Labels,
 }
 

@@ -169,8 +169,8 @@ impl Server {
         self.drain.start();
     }
 
-    /// Waits until every regular readiness prober has seen that the node is not ready, or until
-    /// `timeout`. Proxies keep sending clients to the node until then.
+    /// Waits until every proxy that regularly probes `/readyz` has seen that the node is not ready,
+    /// but at most for `timeout`. A proxy keeps sending clients to the node until it has seen this.
     pub async fn wait_for_probers(&self, timeout: Duration) {
         self.drain.probers.wait_until_notified(timeout).await;
     }

@@ -25,11 +25,11 @@ use crate::{
 
 /// Number of unanswered keep-alive Pings after which the connection is dropped.
 const MAX_MISSED_PINGS: u8 = 2;
-/// Number of unanswered Pings after which the connection is dropped, if the peer must read a lot of
-/// earlier data before it sees those Pings.
+/// Number of unanswered Pings after which the connection is dropped, for a peer that is behind with
+/// reading. Such a peer sees the Pings only after it has read all earlier data.
 ///
-/// Reading a 64 KiB socket buffer takes 44 s at 12 kbit/s, and 4 Ping intervals last at least 100
-/// s.
+/// At 12 kbit/s, reading a 64 KiB socket buffer takes 44 s. This limit allows enough time, because
+/// 4 Ping intervals last at least 100 s.
 const MAX_MISSED_PINGS_WITH_BACKLOG: u8 = 4;
 
 enum State {
@@ -234,8 +234,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
         loop {
             let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
-                // The bandwidth limit is delaying the output, including any Ping. The peer cannot
-                // answer a Ping that has not been sent, so treat the peer as active.
+                // Treat the peer as active while the bandwidth limit delays the output. The delayed
+                // output may include a Ping, and the peer cannot answer a Ping that has not been
+                // sent.
                 self.peer_active = true;
                 return Ok(Poll::Pending);
             };
@@ -247,9 +248,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                     if let State::Open(protocol) = &mut self.state {
                         protocol.on_bytes_written(bytes);
                     }
-                    // If a blocked write now succeeds, the peer has read data and is therefore
-                    // alive. This evidence is needed because a Ping may wait behind data that takes
-                    // minutes to send.
+                    // If a blocked write now succeeds, the peer has read data, so treat the peer as
+                    // active. Waiting for a Pong is not enough, because the Ping may be queued
+                    // behind data that takes minutes to send.
                     self.peer_active |= self.stalled_since.take().is_some();
                     if self.out.advance(bytes) {
                         break;
@@ -414,7 +415,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     }
 
     /// Sets the connection's state to `state`. If the connection was open, also calls `on_closed`
-    /// on the application protocol, which drops it.
+    /// on the application protocol and drops the protocol.
     fn end_protocol(&mut self, state: State) {
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
             protocol.on_closed();
@@ -454,8 +455,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<TimerOutcome> {
         let deadline = self.deadline();
-        // To avoid frequent timer resets, reset the timer only if the deadline is now earlier.
-        // Deadlines usually move later, and a timer that fires too early is harmless.
+        // Reset the timer only if the deadline has moved earlier, which avoids frequent timer
+        // resets. If the deadline has moved later, the timer fires too early, which is harmless.
         if deadline < self.timer.deadline() {
             self.timer.as_mut().reset(deadline);
         }
@@ -469,8 +470,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             return Poll::Ready(TimerOutcome::Disconnect);
         }
         let outcome = self.on_timeout(now);
-        // `on_timeout` has handled every expired deadline by rescheduling it or closing the
-        // connection. Set the timer to the next deadline.
+        // Set the timer to the next deadline. No expired deadline remains, because `on_timeout` has
+        // either rescheduled each one or closed the connection.
         let next = self.deadline().max(now + MIN_TIMER_DELAY);
         self.timer.as_mut().reset(next);
         Poll::Ready(outcome)
@@ -564,8 +565,8 @@ mod tests {
 
     /// Size of the simulated socket buffer, and the largest step by which the TCP window opens.
     const SOCKET_BUFFER_BYTES: usize = 64 * 1024;
-    /// Two frame sizes for the tests: the largest message that is stored directly in the Raft log,
-    /// and the largest message of all.
+    /// The two frame sizes that the tests use. The first fits the largest message that is stored
+    /// directly in the Raft log. The second fits the largest message that the relay accepts.
     const FRAME_SIZES: [usize; 2] = [82 * 1024, 1400 * 1024];
     /// Throughput of a 12 kbit/s connection.
     const BYTES_PER_SECOND: usize = 1500;

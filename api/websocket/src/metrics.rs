@@ -17,8 +17,8 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (MESSAGES_RECEIVED, "WebSocket messages received from clients, by kind"),
     (
         CLOSES,
-        "WebSocket connections closed, by close code (peer: closed by the client, none: no \
-         Close frame)",
+        "Closed WebSocket connections, by close code. The code is peer if the client closed the \
+         connection, and none if no Close frame was sent",
     ),
 ];
 /// Names and descriptions of this crate's gauges.

@@ -39,8 +39,8 @@ pub struct SendBuffer {
 }
 
 impl SendBuffer {
-    /// Creates an empty buffer. `initial_nonce` must be random, so that a peer cannot answer a Ping
-    /// without reading it.
+    /// Creates an empty send buffer. The numbers in Ping payloads count up from `initial_nonce`.
+    /// This value must be random, so that a peer cannot answer a Ping without reading the Ping.
     pub(super) fn new(initial_nonce: u64) -> Self {
         let mut send_buffer = Self::default();
         (send_buffer.last_ping_nonce, send_buffer.last_pong_nonce) = (initial_nonce, initial_nonce);
@@ -102,8 +102,9 @@ impl SendBuffer {
         is_progress
     }
 
-    /// Returns `true` if the peer may still have to read at least 16 KiB of messages before it can
-    /// answer the latest Ping.
+    /// Returns `true` if the peer may be behind with reading, so that its answer to the latest Ping
+    /// may be late. This is the case if at least 16 KiB of messages are not yet confirmed by a
+    /// Pong.
     pub(super) fn has_unacked_backlog(&self) -> bool {
         self.unacked_bytes >= PING_INTERVAL_BYTES
     }

@@ -22,8 +22,9 @@ pub(super) struct KeyFile {
     /// Number of the key epoch in which this key was generated. A key epoch is the period between
     /// two key rotations.
     pub(super) epoch: u32,
-    /// Start of the key rotation period in which this key was generated, as Unix time in
-    /// milliseconds from this node's clock.
+    /// Unix time in milliseconds of the last key rotation before this key was generated, according
+    /// to this node's clock. If there was no rotation, this is the time when the keyring was
+    /// created.
     pub(super) epoch_start_ms: u64,
     /// The secret key bytes.
     pub(super) secret: Secret,

@@ -18,9 +18,12 @@ use super::{
 };
 use crate::{Error, metrics};
 
-/// Upper bound for the first key id of a new keyring. The first id is random, so that data
-/// encrypted by an earlier, lost keyring does not appear to use the new keys. The bound leaves
-/// enough ids for future keys.
+/// Upper bound for the first key id of a new keyring. The bound leaves enough higher ids for future
+/// keys.
+///
+/// The first id is random, because the disk may still hold data from a lost keyring. If the new
+/// keys had the same ids as the lost ones, that data would appear to be encrypted with the new
+/// keys.
 const MAX_FIRST_KEY_ID: u32 = 1 << 30;
 /// Key files with this id or higher are ignored, so that a stray file cannot exhaust the id space.
 const MAX_KEY_ID: u32 = 1 << 31;
@@ -77,10 +80,10 @@ pub struct KeyStatus {
     /// Time of the last key rotation, or of the keyring's creation if there was none. This is Unix
     /// time in milliseconds from this node's clock.
     pub epoch_start_ms: u64,
-    /// Start of the key rotation period in which the oldest key was generated, as Unix time in
-    /// milliseconds.
+    /// Unix time in milliseconds at which the oldest key's rotation period began. A rotation period
+    /// is the time between two key rotations.
     pub oldest_epoch_start_ms: u64,
-    /// Id of the first key of the current key rotation period. Keys with lower ids are older and
+    /// Id of the first key that was generated since the last key rotation. All keys with lower ids
     /// will be destroyed.
     pub first_in_epoch: u32,
     /// Number of keys in the keyring.
@@ -259,8 +262,9 @@ impl Keyring {
         if !inner.has_keys_below(first_id) {
             return Ok(RetirementProgress::Complete);
         }
-        // Wait for writes in progress that use an old key. New writes always use the current key,
-        // so after this wait each store knows about all of its data that needs re-encryption.
+        // Wait until no write in progress uses an old key. New writes always use the current key,
+        // so no more data with an old key can appear afterward. Each store can then find all data
+        // that it must re-encrypt.
         if inner.state.read().keys.range(..first_id).any(|(_, key)| key.is_in_use()) {
             return Ok(RetirementProgress::Waiting);
         }
@@ -319,9 +323,9 @@ impl Keyring {
         Encryptor { key, is_paused: false }
     }
 
-    /// Makes a paused encryptor protect its key from destruction again. Returns `false` if the
-    /// storage key has been rotated since the encryptor was created. The caller must then discard
-    /// the data that it encrypted.
+    /// Resumes a paused `encryptor`, so that its storage key cannot be destroyed while the
+    /// encryptor exists. Returns `false` if the storage key has been rotated since the encryptor
+    /// was created. The caller must then discard all data that this encryptor has encrypted.
     pub(crate) fn resume(&self, encryptor: &mut Encryptor) -> bool {
         let (Some(inner), Some(key)) = (&self.inner, &encryptor.key) else { return true };
         let state = inner.state.read();

@@ -2,22 +2,23 @@
 
 use crate::Error;
 
-/// A store's progress in re-encrypting its data with a newer key.
+/// Progress of one store, such as the Raft log, in re-encrypting its data with a newer storage key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReencryptProgress {
     /// The store re-encrypted this many bytes. More may remain.
     Reencrypted(u64),
     /// The store is re-encrypting in the background. Poll again later.
     InProgress,
-    /// No live data is unencrypted or encrypted with an older key.
+    /// Re-encryption is complete. All data that is still needed is encrypted with the requested key
+    /// or a newer one.
     Done,
 }
 
 /// A store that encrypts its data with keys from the keyring.
 ///
-/// The store takes an [`Encryptor`](super::Encryptor) for each write and drops it only after
-/// recording the written data as live. The keyring does not call `reencrypt` while an encryptor for
-/// an old key exists.
+/// For each write, the store must take an [`Encryptor`](super::Encryptor) and hold it until the
+/// store has recorded the written data. The keyring waits until all encryptors for old keys are
+/// dropped before it calls `reencrypt`, so that `reencrypt` misses no data.
 pub(crate) trait EncryptedStore: Send + Sync {
     /// Re-encrypts a bounded amount of live data that is unencrypted or uses a key below
     /// `min_key_id`.

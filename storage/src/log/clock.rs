@@ -9,7 +9,7 @@ use std::time::Instant;
 /// Returns the current monotonic time.
 #[expect(
     clippy::disallowed_methods,
-    reason = "only paces and measures syncs, and never runs in simulations"
+    reason = "only used to limit and measure disk syncs, and never called in simulations"
 )]
 pub(super) fn now() -> Instant {
     Instant::now()

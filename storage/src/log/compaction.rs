@@ -1,8 +1,9 @@
 //! Log compaction, which reclaims disk space.
 //!
-//! Segments without live entries are deleted, oldest first. Live entries in a mostly dead segment
-//! are rewritten at the end of the log. Votes and purge positions need no copying, because every
-//! segment starts with a record of them.
+//! A log entry is *live* while a Raft group still needs it. Segment files without live entries are
+//! deleted, oldest first. If a segment has only a few live entries, they are copied to the end of
+//! the log so that the segment can be deleted. Votes and purge positions need no copying, because
+//! they are written again at the start of every segment.
 
 use std::{collections::VecDeque, io::ErrorKind, path::Path};
 
@@ -24,9 +25,11 @@ const MAX_STEP_BYTES: u64 = 1 << 20;
 /// A log segment is compacted when the entries that are still needed take up at most
 /// `1 / LIVE_RATIO_DIVISOR` of its size.
 const LIVE_RATIO_DIVISOR: u64 = 4;
-/// Limit on wasted log space, in segments. Segments are deleted oldest first, so the oldest segment
-/// can block the deletion of unneeded newer ones. When the log is larger than twice its needed
-/// entries plus this many segments, the oldest segment is compacted even if it is mostly in use.
+/// Number of segments of extra disk space that the log may waste before compaction is forced.
+///
+/// Segments are deleted oldest first, so an old segment that is still in use prevents the deletion
+/// of unneeded newer ones. The log may grow to twice the size of its needed entries, plus this many
+/// segments. Above that size, the oldest segment is compacted even if most of it is in use.
 const MAX_PINNED_SEGMENTS: u64 = 4;
 
 const REASON_TRUNCATED: &str = "the file ends before a synced log entry";
@@ -40,7 +43,7 @@ pub(super) struct Compaction {
     remaining: VecDeque<(GroupId, u64)>,
 }
 
-/// Selects which entries of a segment log compaction copies to the end of the log.
+/// Selects the entries that compaction copies from an old segment to the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryFilter {
     All,
@@ -74,7 +77,8 @@ impl Relocation {
 }
 
 impl Inner {
-    /// Returns the oldest consecutive segments that have no live entries and can be deleted.
+    /// Returns the log segments that can be deleted. These are the oldest segments, up to the first
+    /// segment that still holds a needed entry.
     pub(super) fn dead_segments(&self, active: u64) -> Vec<u64> {
         let older = self.segments.keys().copied().take_while(|segment| *segment != active);
         older.take_while(|segment| self.usage.live_bytes_in(*segment) == 0).collect()
@@ -121,18 +125,19 @@ impl Compaction {
         Compaction { segment, filter, remaining: groups.collect() }
     }
 
-    /// Returns `true` if no entries remain to be relocated.
+    /// Returns `true` if compaction has no more log entries to copy out of this segment.
     pub(super) fn is_done(&self) -> bool {
         self.remaining.is_empty()
     }
 
-    /// Reads the next log entries that compaction must copy out of the segment. If an entry is
-    /// unreadable, its Raft group is marked corrupt.
+    /// Reads the next batch of log entries that compaction must copy from the old segment to the
+    /// end of the log. If an entry is unreadable, marks the entry's Raft group as corrupt.
     pub(super) fn step(&mut self, shared: &Shared) -> Result<Vec<Relocation>, Error> {
         let (spans, keys) = {
             let inner = shared.inner.lock();
-            // The current keys can decrypt every entry that is still needed, because a key is
-            // destroyed only after its entries are re-encrypted.
+            // Decrypt with the keyring's present keys. They are sufficient for every log entry that
+            // is still needed, because a key is destroyed only after all such entries are
+            // re-encrypted.
             (self.take_spans(&inner), shared.config.keys.view())
         };
         let mut relocations: Vec<Relocation> = Vec::new();
@@ -165,8 +170,9 @@ impl Compaction {
                 spans.push((group, Vec::new()));
             }
             next = index.checked_add(1);
-            let (_, group_spans) =
-                spans.last_mut().expect("a span list was just pushed if there was none");
+            let (_, group_spans) = spans
+                .last_mut()
+                .expect("`spans` is not empty, because the code above adds an element if it was");
             inner.add_to_spans(group_spans, index, location);
             bytes += location.bytes();
         }
@@ -175,8 +181,8 @@ impl Compaction {
     }
 }
 
-/// Reads and decrypts the entries of a span. The outer error is an I/O failure, and the inner error
-/// is corruption.
+/// Reads and decrypts the log entries in `span`, which is a byte range of a segment file. The outer
+/// `Result` reports I/O failures, and the inner `Result` reports corrupt data.
 pub(super) fn read_span(
     dir: &Path,
     group: GroupId,
@@ -199,8 +205,8 @@ pub(super) fn read_span(
     let mut payloads = Vec::with_capacity(span.entries.len());
     for (index, location) in &span.entries {
         let offset = u64::from(location.offset);
-        let relative_offset =
-            usize::try_from(offset - span.start).expect("the offset lies within the span");
+        let relative_offset = usize::try_from(offset - span.start)
+            .expect("the entry starts within the byte range that was read");
         let position = LogPosition { term: location.term, index: *index };
         match body::decrypt_entry(&mut bytes, relative_offset, group, position, keys) {
             Some(payload) => payloads.push((position, payload)),

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use crate::{GroupId, Keyring};
 
-/// Default segment size. It is large enough that rolling to a new segment (three syncs) is rare,
-/// and small enough that space is reclaimed quickly.
+/// Default size of a log segment file. Starting a new segment costs three syncs, so this size is
+/// large enough to make that rare. It is also small enough that disk space is reclaimed quickly.
 pub const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 /// Minimum segment size, which keeps the header and state record a small part of a segment.
 pub const MIN_SEGMENT_BYTES: u64 = 16 << 10;
@@ -35,9 +35,11 @@ pub struct SegmentLogConfig {
     /// Minimum time between two syncs while the log is busy, so that more writes share each sync. A
     /// write to an idle log is synced immediately.
     pub min_sync_interval: Duration,
-    /// Write calls block while this many bytes are queued.
+    /// Maximum number of bytes in the log's write queue. While the queue is at this limit, new
+    /// writes block.
     pub max_queue_bytes: usize,
-    /// Write calls block while this many writes are queued.
+    /// Maximum number of writes in the log's write queue. While the queue is at this limit, new
+    /// writes block.
     pub max_queue_writes: usize,
     /// Approximate maximum number of bytes written and synced in one batch.
     pub max_batch_bytes: usize,
@@ -57,9 +59,9 @@ impl SegmentLogConfig {
         SegmentLogConfig {
             dir: dir.into(),
             segment_bytes: DEFAULT_SEGMENT_BYTES,
-            // The entry cache of a group holds two of the largest Raft entries (1 MiB each). That
-            // is enough, because a shard replicates only one entry at a time. Entries for followers
-            // that are further behind are read from disk.
+            // Cache up to 2 MiB of log entries per Raft group, which fits two entries of the
+            // maximum size (1 MiB). That is enough, because a shard replicates only one entry at a
+            // time. If a follower needs older entries, they are read from disk.
             max_group_cache_bytes: 2 << 20,
             // With 16 shards, each shard gets 512 KiB of entry cache. That holds about 1 second of
             // traffic at 1,000 messages of 256 bytes per second.
@@ -67,12 +69,12 @@ impl SegmentLogConfig {
             // A sync on a local NVMe disk takes about 0.1 ms. Under load, waiting 10 times as long
             // between syncs lets many writes share one sync.
             min_sync_interval: Duration::from_millis(1),
-            // A disk that writes 500 MB/s empties a full write queue in about 0.1 s. A longer queue
-            // would only add latency.
+            // Limit the write queue to 64 MiB, which a 500 MB/s disk writes in about 0.1 s. A
+            // longer queue would only add latency.
             max_queue_bytes: 64 << 20,
             max_queue_writes: 64 << 10,
-            // A write batch of this size uses the disk's full bandwidth. A Raft vote that is queued
-            // behind such a batch waits at most about 10 ms.
+            // Limit each write batch to 8 MiB. This is large enough to use the disk's full
+            // bandwidth, and small enough to delay a queued Raft vote by at most about 10 ms.
             max_batch_bytes: 8 << 20,
             salt,
             keys: Keyring::unencrypted(),
@@ -94,8 +96,9 @@ impl SegmentLogConfig {
 /// [`log_expectations`](crate::log_expectations).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogExpectations {
-    /// Minimum number of records per group. This counts records instead of entries because votes
-    /// must not be lost either, and Raft may truncate entries.
+    /// Minimum number of log records that each Raft group must have. A record is one write to the
+    /// log, such as an append or a vote. Counting Raft entries would not work, because it would
+    /// miss lost votes, and because Raft may truncate entries.
     pub min_records: BTreeMap<GroupId, u64>,
 }
 

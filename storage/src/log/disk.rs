@@ -69,7 +69,7 @@ pub(super) trait Disk: Send + Sync {
 #[derive(Debug, Default)]
 pub(super) struct RealDisk {
     open: Arc<FileCache>,
-    /// Handles that are still in use, indexed by path.
+    /// The file handles that the log still uses, indexed by file path.
     files: Mutex<HashMap<PathBuf, Weak<LazyFile>>>,
 }
 

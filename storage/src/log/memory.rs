@@ -345,7 +345,8 @@ impl LogStore for MemoryLog {
     fn corruption(&self, group: GroupId) -> Option<Error> {
         let inner = self.inner.lock();
         let is_corrupt = inner.visible.get(&group).is_some_and(|state| state.is_corrupt);
-        let reason = "the log is unreadable after this group's last known record";
+        let reason = "the log is unreadable after this Raft group's last known record, so the \
+                      group may have lost later records";
         is_corrupt.then(|| Error::Corruption { path: PathBuf::new(), offset: 0, reason })
     }
 

@@ -309,8 +309,8 @@ impl LogStore for SegmentLog {
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             threads.reader.stop();
-            // Ignore a panic of the writer thread, because the thread has then already marked the
-            // log as failed.
+            // Ignore the error if the writer thread panicked, because a panicking writer thread
+            // marks the log as failed itself.
             let _ = threads.writer.join();
             self.shared.inner.lock().phase = Phase::Closed;
         }

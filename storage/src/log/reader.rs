@@ -76,8 +76,8 @@ fn execute_read(shared: &Shared, group: GroupId, plan: ReadPlan) -> ReadResult {
                     inner.written.get(&group).and_then(|written| written.location(*index))
                         == Some(*location)
                 });
-                // Mark the group as corrupt only if it still uses the unreadable entries. They may
-                // have been removed from the log while this read was in progress.
+                // Mark the Raft group as corrupt only if the unreadable entries are still part of
+                // its log. The entries may have been removed while this read was in progress.
                 if is_current {
                     inner.mark_group_corrupt(group, span.segment, &corruption);
                     shared.work_available.notify_one();

@@ -1,9 +1,15 @@
 //! Log scrubbing: verifies all segments in the background to find corruption before the data is
 //! needed.
 //!
-//! The checksum chain locates corrupt bytes, and per-group record numbers identify the groups that
-//! lost records. A gap shows in the group's next record, the next segment's state record, or the
-//! writer's state at the end of the log. Groups that were dropped afterward are not affected.
+//! The record checksums show which bytes are corrupt. To show which Raft groups lost records, each
+//! group numbers its records consecutively. The scrubber detects a missing number in one of these
+//! places:
+//!
+//! - The group's next record.
+//! - The summary of all groups at the start of the next segment.
+//! - The writer thread's counters, at the end of the log.
+//!
+//! A group that was deleted after it lost a record is not marked as corrupt.
 
 use std::{collections::BTreeMap, io::ErrorKind, sync::Arc};
 
@@ -31,11 +37,12 @@ pub(super) struct LogScrubber {
     groups: GroupTracker,
 }
 
-/// Tracks each group's record numbers during a scrub to detect lost records.
+/// Detects lost log records while the log is verified in the background. Each Raft group numbers
+/// its records consecutively, so a skipped number reveals a lost record.
 #[derive(Default)]
 struct GroupTracker {
-    /// The record number of each Raft group's last log record. `None` until the scrubber has read
-    /// the summary of all groups at the start of a segment.
+    /// For each Raft group, the number of the last log record that the scrubber has seen. `None`
+    /// until the scrubber has read the initial numbers from the start of a segment.
     record_numbers: Option<RecordNumbers>,
     /// Raft groups that lost log records, each with the sequence number of the segment where the
     /// loss was detected.
@@ -48,15 +55,16 @@ type RecordNumbers = BTreeMap<GroupId, u64>;
 struct SegmentCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
-    /// Byte offset at which the scrubber stops reading this log segment. This is the segment's
-    /// synced length at the time the scrubber started on it.
+    /// Byte offset at which the scrubber stops reading this log segment. The segment was synced up
+    /// to this offset when the scrubber began to read it.
     limit: u64,
     offset: u64,
     chain: Option<CrcChain>,
     /// Byte offset of the first corrupt data that the scrubber found in this log segment, if any.
     first_corrupt_offset: Option<u64>,
-    /// The record number that each Raft group must have reached when the scrubber arrives at
-    /// `limit`. Set only for the segment that is currently being written.
+    /// For each Raft group, the number of its last log record before the byte offset `limit`. If
+    /// the scrubber finds a different number, the group has lost records. This is set only for the
+    /// segment that the log is currently writing.
     record_numbers: Option<RecordNumbers>,
 }
 
@@ -96,8 +104,9 @@ impl LogScrubber {
         let (sequence, segment) = inner.segments.range(self.last_completed + 1..).next()?;
         let is_active = inner.segments.last_key_value().map(|(last, _)| last) == Some(sequence);
         if *sequence != self.last_completed + 1 {
-            // Log segments were deleted since the last scrub step. The scrubber has missed their
-            // records, so forget the record numbers that it tracked for each group.
+            // Forget the record numbers tracked so far, because log segments were deleted before
+            // the scrubber could read them. Otherwise the records in those segments would appear to
+            // be lost.
             self.groups.record_numbers = None;
         }
         let written =
@@ -115,7 +124,8 @@ impl LogScrubber {
 }
 
 impl SegmentCursor {
-    /// Reads and verifies the next part of the segment. Returns the number of bytes read.
+    /// Reads the next part of this log segment and verifies its checksums. Returns the number of
+    /// bytes read.
     fn read(
         &mut self,
         shared: &Shared,
@@ -147,15 +157,16 @@ impl SegmentCursor {
         }
         let end = self.offset + read_len as u64;
         let Some(chain) = self.chain else {
-            // The segment header is corrupt, so none of the segment's records can be verified. Skip
-            // the segment. `finish` then notes every group with entries in it as having lost
-            // records.
+            // Skip this segment, because its records cannot be verified without a valid segment
+            // header. `finish` then assumes that every Raft group with entries in this segment has
+            // lost records.
             self.offset = self.limit;
             return Ok(bytes.len() as u64);
         };
         let parsed = self.parse(shared, &bytes, chain, groups);
-        // If the buffer ends in the middle of a log record, the next scrub step reads that record
-        // again from its start. At the end of the segment, there is no next step.
+        // Continue the next scrub step at `parsed`, so that it reads again any record that was only
+        // partly in the buffer. If the read reached the end of the segment, mark the segment as
+        // finished instead.
         let is_end = end == self.limit || bytes.len() < read_len;
         self.offset = if is_end { self.limit } else { parsed };
         Ok(bytes.len() as u64)
@@ -200,8 +211,9 @@ impl SegmentCursor {
                     chain.last_crc = record.previous_crc;
                     offset = found;
                 }
-                // No valid record follows the corruption in this buffer. The buffer may end in the
-                // middle of a record, so the next step reads its last bytes again.
+                // The buffer has no valid record after the corrupt data. However, a valid record
+                // may start in the last bytes of the buffer, so let the next scrub step read those
+                // bytes again.
                 None => {
                     offset = if is_last {
                         bytes.len()
@@ -216,7 +228,8 @@ impl SegmentCursor {
         base + offset as u64
     }
 
-    /// Determines which groups lost records, once the whole segment has been read.
+    /// Determines which Raft groups lost log records. Call this after the scrubber has read the
+    /// whole segment.
     fn finish(self, shared: &Shared, groups: &mut GroupTracker) {
         if let Some(record_numbers) = &self.record_numbers {
             groups.compare(self.sequence, record_numbers);
@@ -224,8 +237,9 @@ impl SegmentCursor {
         if self.first_corrupt_offset.is_some()
             && (self.chain.is_none() || groups.record_numbers.is_none())
         {
-            // The scrubber cannot tell which groups owned the corrupt records. Assume that every
-            // group that still has entries in this segment lost records.
+            // The segment is corrupt, and the scrubber cannot tell which Raft groups the corrupt
+            // records belonged to. To be safe, assume a loss for every group that still has entries
+            // in this segment.
             let inner = shared.inner.lock();
             let mut resident = inner.written.iter().filter(|(_, written)| {
                 written.locations().any(|(_, location)| location.segment == self.sequence)
@@ -297,8 +311,8 @@ impl GroupTracker {
         }
     }
 
-    /// Notes that a Raft group lost log records if the last record number that the scrubber saw
-    /// differs from the number in `expected`.
+    /// Compares each Raft group's last seen record number with the number in `expected`. If the
+    /// numbers differ, adds the group to the groups that lost log records.
     fn compare(&mut self, segment: u64, expected: &RecordNumbers) {
         let Some(actual) = &self.record_numbers else { return };
         for (group, number) in expected {
@@ -313,8 +327,9 @@ impl GroupTracker {
         let mut inner = shared.inner.lock();
         for (group, segment) in self.affected {
             let path = segment_path(&shared.config.dir, segment);
-            // Ignore corruption in a segment that has been deleted in the meantime, because only
-            // segments without needed entries are deleted.
+            // Ignore the corruption if the segment was deleted after the scrubber read it. The
+            // corruption is then harmless, because a segment is deleted only when none of its
+            // entries are needed.
             let segment_exists = inner.segments.contains_key(&segment);
             if segment_exists
                 && inner.written.contains_key(&group)

@@ -17,7 +17,7 @@ pub(super) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
 pub(super) struct Segment {
     /// The file handle, which stays readable even after the segment is deleted.
     pub(super) file: Arc<dyn DiskFile>,
-    /// Number of bytes in the file that hold log data.
+    /// Number of bytes in the segment file that hold log data, excluding unused preallocated space.
     pub(super) bytes: u64,
 }
 
@@ -34,7 +34,8 @@ pub(super) struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// Returns the position to record in the sync watermark.
+    /// Returns how far this segment has been synced, in the form that the watermark file stores for
+    /// crash recovery.
     pub(super) fn synced_offset(&self) -> SyncedOffset {
         let bytes = u32::try_from(self.synced).expect("segments are smaller than 4 GiB");
         SyncedOffset { sequence: self.sequence, seed: self.chain.seed, bytes }

@@ -35,7 +35,7 @@ use crate::{
 pub(super) enum WriteOp {
     Append(Vec<LogEntry>),
     Vote(Bytes),
-    /// Removes all of the Raft group's log entries after this position.
+    /// Removes all of the Raft group's log entries after this position. `None` removes every entry.
     Truncate(Option<LogPosition>),
     Purge(LogPosition),
     Drop,
@@ -78,7 +78,8 @@ pub(super) enum WriterState {
     Busy,
     /// The writer thread has no work and sleeps until a write is queued.
     Idle,
-    /// The writer thread delays the next sync on purpose, so that more writes can join the batch.
+    /// The writer thread is waiting before the next sync, so that more writes can arrive and share
+    /// that sync.
     Lingering,
 }
 
@@ -94,13 +95,15 @@ pub(super) struct Inner {
     pub(super) phase: Phase,
     pub(super) failure: Option<Error>,
     pub(super) writer_state: WriterState,
-    /// Corrupt segments whose index files have not been deleted yet.
+    /// Sequence numbers of the log segments that were found to be corrupt. A segment stays in this
+    /// set until its index file has been deleted.
     pub(super) corrupt_segments: BTreeSet<u64>,
-    /// Whether the segment that is being written is corrupt, so that the writer must start a new
-    /// one. A new segment starts with a summary of all groups, from which recovery can tell which
-    /// groups lost records.
+    /// Whether the writer thread must start a new segment because the current segment is corrupt. A
+    /// new segment starts with a summary of all Raft groups, which lets recovery tell which groups
+    /// lost records.
     pub(super) needs_roll: bool,
-    /// Entries that use a key with a lower id than this must be re-encrypted.
+    /// Threshold for re-encryption. A log entry must be re-encrypted if the id of its storage key
+    /// is lower than this value.
     pub(super) reencrypt_below: u32,
     pub(super) writer_thread: Option<ThreadId>,
 }
@@ -113,7 +116,7 @@ pub(super) struct Shared {
     pub(super) work_available: Condvar,
     /// Signaled when the queue has space, or the log has failed or is closing.
     pub(super) queue_not_full: Condvar,
-    /// Records how far the log has been synced.
+    /// The file that records how far the log has been synced, for use by crash recovery.
     pub(super) watermark: SyncWatermark,
 }
 
@@ -193,7 +196,8 @@ impl Shared {
         self.work_available.notify_one();
     }
 
-    /// Plans a read of the entries in `range`, limited to about `max_bytes` bytes.
+    /// Determines where to find the log entries in `range`: in the cache or in segment files. The
+    /// result covers at most about `max_bytes` bytes of entries.
     pub(super) fn plan(
         &self,
         group: GroupId,
@@ -341,8 +345,9 @@ impl Inner {
         location: EntryLocation,
     ) {
         let (start, bytes) = (u64::from(location.offset), location.bytes());
-        // Allow a gap between the entries of one file range. Record headers and other groups'
-        // entries may lie between two consecutive entries of a group.
+        // Read two entries with one file read even if other data lies between them. Consecutive
+        // entries of a Raft group may be separated by record headers and by entries of other
+        // groups.
         let is_near = |span: &&mut ReadSpan| {
             span.segment == location.segment
                 && start >= span.start
@@ -355,8 +360,13 @@ impl Inner {
             }
             None => {
                 let segment = self.segments.get(&location.segment);
-                let file =
-                    segment.expect("a segment with live entries is never deleted").file.clone();
+                let file = segment
+                    .expect(
+                        "a log segment is never deleted while it holds entries that are still \
+                         needed",
+                    )
+                    .file
+                    .clone();
                 let entries = vec![(index, location)];
                 spans.push(ReadSpan { file, segment: location.segment, start, bytes, entries });
             }
@@ -382,7 +392,8 @@ pub(super) fn record_bytes(op: &WriteOp, overhead: usize) -> usize {
 }
 
 impl Inner {
-    /// Updates the group's written state for a record stored at `record_offset` in `segment`.
+    /// Updates the in-memory view of a Raft group's log on disk, after `write` has been stored at
+    /// `record_offset` in `segment`.
     pub(super) fn apply(
         &mut self,
         write: &QueuedWrite,

@@ -114,10 +114,11 @@ pub trait LogStore: Send + Sync + 'static {
         None
     }
 
-    /// Verifies the checksums of the next `max_bytes` bytes or so on disk. Blocks on disk I/O.
+    /// Reads about `max_bytes` more bytes of the log from disk and verifies their checksums. Blocks
+    /// on disk I/O.
     ///
-    /// At the end of a pass, groups that lost records are marked corrupt (see
-    /// [`LogStore::corruption`]).
+    /// Each call continues where the previous call stopped. When the end of the log is reached,
+    /// Raft groups that lost records are marked corrupt (see [`LogStore::corruption`]).
     fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
         let _ = max_bytes;
         Ok(ScrubStep { is_last: true, ..ScrubStep::default() })

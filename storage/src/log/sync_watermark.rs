@@ -33,8 +33,9 @@ const TEMP_FILE: &str = "synced.new";
 const MAGIC: [u8; 8] = *b"HGSYNCED";
 const VERSION: u32 = 1;
 const SLOT_BYTES: usize = 40;
-/// Number of copies of the synced log offset in the watermark file. The copies are in separate disk
-/// pages and are written in turn, so a torn write loses only the latest value.
+/// Number of places in the watermark file that store how far the log is synced. The places are in
+/// separate disk pages, and each write goes to the next place. A write that is interrupted by a
+/// crash therefore cannot destroy the previous value.
 const SLOT_COUNT: u64 = 2;
 const SLOT_STRIDE_BYTES: u64 = 4096;
 /// Minimum time between syncs of the watermark. After a power loss, corruption in log data written
@@ -46,8 +47,8 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct SyncedOffset {
     /// Sequence number of the segment.
     pub(super) sequence: u64,
-    /// The segment's checksum seed, which distinguishes it from a lost segment with the same
-    /// sequence number.
+    /// The segment's random checksum seed. If a segment is lost and a new one gets the same
+    /// sequence number, their seeds tell them apart.
     pub(super) seed: u32,
     /// Number of synced bytes in the segment.
     pub(super) bytes: u32,
@@ -100,8 +101,8 @@ impl SyncedOffset {
 pub(super) struct SyncWatermark {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// Counts the writes to the watermark file. The count is stored with each value, so that
-    /// recovery can tell which of the two copies is newer.
+    /// Number of writes to the watermark file so far. The file holds the two most recent values,
+    /// each with this number, so that recovery can tell which value is newer.
     generation: AtomicU64,
     is_synced: AtomicBool,
     synced_at: Mutex<Option<Instant>>,
@@ -132,7 +133,8 @@ impl SyncWatermark {
         Ok(watermark)
     }
 
-    /// Records the offset reached by a completed log sync, without syncing the watermark file.
+    /// Writes `synced`, the offset up to which the log has been synced, to the watermark file. Does
+    /// not sync the watermark file itself.
     pub(super) fn write(&self, synced: SyncedOffset) -> Result<(), Error> {
         let generation = self.generation.load(Ordering::Relaxed).wrapping_add(1);
         self.generation.store(generation, Ordering::Relaxed);
@@ -144,7 +146,7 @@ impl SyncWatermark {
         Ok(())
     }
 
-    /// Syncs the watermark file if it has changed and `SYNC_INTERVAL` has passed.
+    /// Syncs the watermark file if it has changed, but at most once per `SYNC_INTERVAL`.
     pub(super) fn sync_if_due(&self) -> Result<(), Error> {
         let mut synced_at = self.synced_at.lock();
         if synced_at.is_some_and(|last_sync| now() < last_sync + SYNC_INTERVAL) {

@@ -27,7 +27,8 @@ pub(super) struct VisibleGroup {
 #[derive(Debug)]
 struct CachedEntry {
     entry: LogEntry,
-    /// Id of the write that added the entry. The entry is evicted only after that write is durable.
+    /// Id of the log write that added this Raft entry. The entry must stay in the cache until that
+    /// write is durable.
     write_id: u64,
 }
 
@@ -118,7 +119,8 @@ impl VisibleGroup {
         true
     }
 
-    /// Evicts the oldest durable entries until the cache fits in `max_bytes`.
+    /// Removes the oldest log entries from the cache until the cache fits in `max_bytes`. Entries
+    /// that are not yet durable are never removed.
     pub(super) fn evict(&mut self, max_bytes: usize, durable_write_id: u64) {
         while self.cache_bytes > max_bytes
             && self.cache.front().is_some_and(|r| r.write_id <= durable_write_id)

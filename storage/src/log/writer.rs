@@ -35,8 +35,8 @@ const MIN_WRITES_TO_LINGER: usize = 32;
 /// Size in bytes of the body of a head record, which stores the sequence number of the log's first
 /// segment.
 const HEAD_BODY_BYTES: usize = 8;
-/// A disk health check skips its own sync if another sync began within this interval. The checks
-/// therefore add no syncs to a busy log, and at most one sync per second to an idle log.
+/// Minimum time between the previous sync and a sync that only checks whether the disk works. Such
+/// checks therefore add no syncs to a busy log, and at most one sync per second to an idle log.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State owned by the log's writer thread.
@@ -54,7 +54,8 @@ pub(super) struct Writer {
     /// Whether the current segment ends with a sync mark: an empty record that shows that all
     /// earlier records are durable.
     ends_with_sync_mark: bool,
-    /// The value most recently written to the sync watermark.
+    /// The offset most recently written to the watermark file, which records how far the log is
+    /// synced.
     last_watermark: SyncedOffset,
     /// Time of the last sync that was done only to check that the disk works.
     probed_at: Option<Instant>,
@@ -66,15 +67,16 @@ enum WriterAction {
     Close,
 }
 
-/// Log compaction work: entries to copy out of old segments, and segments to delete. The writer
-/// thread adds this work to a normal batch of writes.
+/// The log compaction work for one batch of writes: entries to copy out of old segments, and
+/// segments to delete. The writer thread does this work together with the normal writes.
 #[derive(Default)]
 struct Maintenance {
     relocations: Vec<Relocation>,
     dead_segments: Vec<u64>,
 }
 
-/// Marks the log as failed if the writer panics, since queued callbacks would otherwise never run.
+/// A guard that marks the log as failed if the writer thread panics. Without it, the callbacks of
+/// queued writes would never run.
 struct FailOnPanic(Arc<Shared>);
 
 impl Drop for FailOnPanic {
@@ -252,7 +254,8 @@ impl Writer {
         Ok(maintenance)
     }
 
-    /// Writes and syncs a batch. Returns the record offsets of the relocations and of the writes.
+    /// Writes one batch to the log and syncs it. Returns two lists of record offsets: one for the
+    /// entries that compaction copied, and one for the new `writes`.
     fn write(
         &mut self,
         maintenance: &Maintenance,
@@ -280,8 +283,8 @@ impl Writer {
         }
         self.buffer.clear();
         self.buffer.reserve(bytes);
-        // Write the entries that compaction copies first. They were read before this batch's new
-        // writes, so recovery must also replay them before those writes.
+        // Write the entries copied by compaction before the new writes of this batch. The copies
+        // show the log as it was before those writes, so recovery must replay the copies first.
         let relocated = maintenance
             .relocations
             .iter()
@@ -432,8 +435,8 @@ impl Writer {
         inner.queue.is_empty()
     }
 
-    /// Deletes the files of segments that are no longer needed. The log must already contain a
-    /// record that moves its start past these segments.
+    /// Deletes the files of log segments that are no longer needed. Before this call, the log must
+    /// contain a record that names a later segment as the log's first segment.
     fn remove_segments(&mut self, dead_segments: &[u64]) -> Result<(), Error> {
         for segment in dead_segments {
             {
@@ -447,12 +450,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Updates the sync watermark. This runs after the callbacks so that it does not delay them.
+    /// Writes to the watermark file how far the log is synced. This runs after the callbacks of the
+    /// synced writes, so that the callbacks are not delayed.
     fn update_watermark(&mut self) -> Result<(), Error> {
         if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
-            // Skip the update while the deliberate `AckBeforeSync` bug is enabled. With an
-            // up-to-date watermark file, recovery would report the lost writes, but the chaos tests
-            // need them to be lost silently.
+            // The `AckBeforeSync` bug is enabled on purpose, so that chaos tests can check that
+            // they detect lost writes. Do not update the watermark file, because recovery would
+            // then report the loss before the tests could detect it.
             return Ok(());
         }
         let synced = self.active.synced_offset();
@@ -498,8 +502,8 @@ impl Writer {
         // Truncate the finished segment to release the preallocated space that it did not use.
         active.file.set_len(active.end).map_err(|source| io_error("truncate", &path, source))?;
         let segment = Segment { file: next.file.clone(), bytes: next.end };
-        // Reopen the finished segment through the cache of open files, which can close its file
-        // descriptor when the file is not in use.
+        // Reopen the finished segment through the cache of open files. The cache can then close the
+        // segment's file descriptor while the segment is not in use.
         let file = self.disk.open(&path).map_err(|source| io_error("open", &path, source))?;
         let sealed = Segment { file, bytes: active.end };
         let mut inner = self.shared.inner.lock();

@@ -20,7 +20,8 @@ pub(super) struct EntryLocation {
     pub(super) term: u64,
     /// Offset of the entry's header in the segment file.
     pub(super) offset: u32,
-    /// Length of the stored payload in bytes, including encryption overhead.
+    /// Length in bytes of the log entry's payload on disk, including the bytes that encryption
+    /// adds.
     pub(super) payload_len: u32,
     /// Id of the storage key that encrypts the entry.
     pub(super) key_id: u32,
@@ -33,7 +34,8 @@ impl EntryLocation {
     }
 }
 
-/// Counts live bytes per segment and live entries per storage key.
+/// Counts the log entries that are still needed (live entries): their bytes in each segment, and
+/// their number for each storage key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SegmentUsage {
     live_bytes: BTreeMap<u64, u64>,
@@ -43,7 +45,7 @@ pub(super) struct SegmentUsage {
 }
 
 impl SegmentUsage {
-    /// Returns the bytes of live entries in `segment`.
+    /// Returns the total size in bytes of the log entries in `segment` that are still needed.
     pub(super) fn live_bytes_in(&self, segment: u64) -> u64 {
         self.live_bytes.get(&segment).copied().unwrap_or(0)
     }
@@ -53,7 +55,8 @@ impl SegmentUsage {
         self.total_live_bytes
     }
 
-    /// Returns `true` if any live entry is unencrypted or uses a key older than `key_id`.
+    /// Returns `true` if any log entry that is still needed is unencrypted or uses a storage key
+    /// older than `key_id`.
     pub(super) fn has_entries_with_older_key(&self, key_id: u32) -> bool {
         self.entries_by_key.first_key_value().is_some_and(|(oldest, _)| *oldest < key_id)
     }
@@ -77,13 +80,13 @@ impl SegmentUsage {
         let live_bytes = self
             .live_bytes
             .get_mut(&location.segment)
-            .expect("the entry was counted when it was added");
+            .expect("the entry's segment got a usage counter when the entry was added");
         *live_bytes -= location.bytes();
         self.total_live_bytes -= location.bytes();
         let count = self
             .entries_by_key
             .get_mut(&location.key_id)
-            .expect("the entry was counted when it was added");
+            .expect("the entry's storage key got a usage counter when the entry was added");
         *count -= 1;
         if *count == 0 {
             self.entries_by_key.remove(&location.key_id);
@@ -118,7 +121,8 @@ impl WrittenGroup {
             .then(|| self.first_index.saturating_add(self.locations.len() as u64))
     }
 
-    /// Returns the group's vote, purge position and last position.
+    /// Returns the Raft group's vote, and the positions of its last purged entry and its last
+    /// entry.
     pub(super) fn log_state(&self) -> GroupLogState {
         GroupLogState { vote: self.vote.clone(), purged: self.purged, last: self.last }
     }
@@ -204,8 +208,12 @@ impl WrittenGroup {
         let retained_count =
             usize::try_from(end.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         while self.locations.len() > retained_count {
-            usage
-                .remove(&self.locations.pop_back().expect("the length exceeds the retained count"));
+            usage.remove(
+                &self
+                    .locations
+                    .pop_back()
+                    .expect("the loop condition checked that an entry exists"),
+            );
         }
         self.last = last.or(self.purged);
     }
@@ -231,7 +239,8 @@ impl WrittenGroup {
         self.clear(usage);
     }
 
-    /// Returns `true` if every entry between `purged` and `last` is present.
+    /// Returns `true` if the Raft group's log has no missing entries between its last purged entry
+    /// and its last entry.
     pub(super) fn is_complete(&self) -> bool {
         let first_unpurged = self.purged.map(|purged| purged.index.saturating_add(1));
         match self.first_index().zip(self.end_index()) {
@@ -251,7 +260,7 @@ impl WrittenGroup {
         }
     }
 
-    /// Returns the group's summary for a state record.
+    /// Returns a summary of this Raft group's log, to be written at the start of a new segment.
     pub(super) fn summary(&self, group: GroupId) -> GroupSummary {
         GroupSummary {
             group: group.0,

@@ -1,10 +1,11 @@
-//! Reads and writes snapshot files as checksummed blocks.
+//! Reads and writes snapshot files as blocks with checksums.
 //!
-//! Blocks are 64 KiB, except for the last. Each ends in a CRC-32C of its block index and payload.
-//! Any range can therefore be verified on its own, and misplaced blocks are detected.
+//! Each block is 64 KiB, except for the last one. A block ends in a CRC-32C of its block index and
+//! its payload. Each block can therefore be verified on its own, and a block in the wrong place is
+//! detected.
 //!
-//! On disk, each block is encrypted (see the `encryption` module). Lengths and offsets refer to the
-//! unencrypted blocks that a peer receives.
+//! On disk, each block is encrypted (see the `encryption` module). Peers receive unencrypted
+//! blocks, and all lengths and offsets refer to this unencrypted form.
 
 use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
@@ -41,8 +42,8 @@ pub(super) struct FinishedFile {
     pub(super) file: Box<dyn PendingFile>,
     /// Total size of the unencrypted blocks in bytes.
     pub(super) bytes: u64,
-    /// Prevents the file's encryption key from being destroyed until the file becomes the group's
-    /// current snapshot.
+    /// The encryptor that wrote this snapshot file. While it is held, the file's storage key cannot
+    /// be destroyed. It is dropped once the file is the Raft group's current snapshot.
     pub(super) encryptor: Encryptor,
 }
 
@@ -73,9 +74,9 @@ impl BlockWriter {
         Ok(())
     }
 
-    /// Stops protecting the snapshot file's encryption key from destruction, until
-    /// [`BlockWriter::resume`] is called. A file that is never finished must not keep an old key
-    /// alive.
+    /// Allows the snapshot file's storage key to be destroyed, until [`BlockWriter::resume`] is
+    /// called. Otherwise a file that is never finished would prevent the destruction of an old key
+    /// forever.
     pub(super) fn pause(&mut self) {
         self.encryptor.pause();
     }

@@ -20,8 +20,9 @@ const VERSION: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EncryptionHeader {
     pub(super) key_id: u32,
-    /// Id of this snapshot file, unique among the files that use the same key. A block that was
-    /// copied from another file therefore fails its checksum and cannot be decrypted.
+    /// Id of this snapshot file, unique among the files that use the same storage key. The id is an
+    /// input to each block's checksum and encryption, so a block that was copied from another file
+    /// is rejected.
     file_id: u64,
 }
 
@@ -88,7 +89,7 @@ impl EncryptionHeader {
         encrypted_bytes.saturating_sub(blocks * ENCRYPTION_OVERHEAD_BYTES as u64)
     }
 
-    /// Returns the offset of a block in an encrypted file.
+    /// Returns the byte offset of the block `block_index` in an encrypted snapshot file.
     pub(super) fn block_offset(block_index: u64) -> u64 {
         HEADER_BYTES as u64 + block_index * ENCRYPTED_BLOCK_BYTES as u64
     }
@@ -128,8 +129,8 @@ impl EncryptionHeader {
             .len();
         let end = CIPHERTEXT_OFFSET + payload_len;
         let crc = block_crc(block_index, &block[CIPHERTEXT_OFFSET..end]);
-        // An unencrypted block ends with its checksum. Write the checksum over the authentication
-        // tag, which is not needed after decryption.
+        // Append the checksum with which every unencrypted block ends. The checksum overwrites the
+        // authentication tag, which is not needed after decryption.
         block[end..end + CRC_BYTES].copy_from_slice(&crc.to_be_bytes());
         Some(Bytes::from(block).slice(CIPHERTEXT_OFFSET..end + CRC_BYTES))
     }

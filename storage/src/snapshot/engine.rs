@@ -26,9 +26,11 @@ use crate::{
     state::{Digest, RowSource as _},
 };
 
-/// A replaced snapshot stays open for a peer that is still reading it. It is closed once this many
-/// further snapshots are stored without a read. An active peer reads at least one chunk in the time
-/// it takes to write a snapshot.
+/// Number of newer snapshots after which an old snapshot is closed if no peer has read from it in
+/// the meantime.
+///
+/// An old snapshot stays open while a peer is downloading it. An active peer reads at least one
+/// chunk in the time it takes to write a snapshot, so this limit affects only stalled peers.
 const MAX_IDLE_REPLACEMENTS: u32 = 4;
 
 /// Number of rows fetched from the state store at a time while writing a snapshot. With 64 KiB
@@ -53,19 +55,22 @@ struct GroupSnapshots {
 struct Snapshot {
     info: SnapshotInfo,
     reader: BlockReader,
-    /// Whether this snapshot must stay readable even if a newer one replaces it. This is the case
-    /// while a peer is reading it, and between receiving it from a peer and installing it.
+    /// Whether this snapshot must stay readable even if a newer one replaces it. This is true in
+    /// two cases: a peer is downloading the snapshot, or the snapshot came from a peer and is not
+    /// installed yet.
     is_pinned: AtomicBool,
-    /// Number of times the group's snapshot was replaced since this one was last read.
+    /// Number of newer snapshots that were stored for the Raft group since a peer last read from
+    /// this snapshot.
     idle_replacements: AtomicU32,
 }
 
-/// Selects whether a new snapshot must stay readable even if a newer snapshot replaces it.
+/// Selects whether a snapshot stays readable after a newer snapshot of the same Raft group is
+/// stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pinning {
     Unpinned,
-    /// The snapshot was received from a peer. It must stay readable until it is installed, even if
-    /// a newer snapshot replaces it.
+    /// Keeps the snapshot readable until it is installed, even if a newer snapshot is stored first.
+    /// This is used for snapshots received from a peer.
     UntilInstalled,
 }
 
@@ -152,8 +157,9 @@ impl SnapshotEngine {
         pinned.verify_digest(digest)?;
         let finished = writer.finish()?.finish()?;
         metrics::snapshot_written(finished.bytes);
-        // Make this the current snapshot while `pinned` still locks the group's rows. Otherwise a
-        // newer snapshot could be installed first, and this one would replace it.
+        // Publish the new snapshot while `pinned` still locks the Raft group's rows. Without the
+        // lock, a newer snapshot could be installed first, and this older snapshot would then
+        // replace the newer one.
         let info = self.publish(finished, group, applied, Pinning::Unpinned)?;
         Ok(info)
     }
@@ -284,15 +290,17 @@ impl SnapshotEngine {
                 previous.idle_replacements.fetch_add(1, Ordering::Relaxed) < MAX_IDLE_REPLACEMENTS
             });
             let is_current_pinned = old.current.is_pinned.load(Ordering::Acquire);
-            // Keep at most one replaced snapshot open. If peers are reading two replaced snapshots,
-            // the transfer of the older one must start again.
+            // Keep at most one old snapshot open for the peers that are downloading it. If peers
+            // are downloading two different old snapshots, close the older one. Its download must
+            // then start again.
             let previous = is_current_pinned.then_some(old.current).or(still_in_use);
             groups.insert(group, GroupSnapshots { current, previous });
         } else {
             groups.insert(group, GroupSnapshots { current, previous: None });
         }
-        // Release the snapshot's encryption key. The snapshot is now in `groups`, so it will be
-        // re-encrypted before that key is destroyed.
+        // Drop the encryptor, which allows the snapshot's storage key to be destroyed. This is safe
+        // now that the snapshot is in `groups`, because all snapshots in that map are re-encrypted
+        // before their key is destroyed.
         drop(finished.encryptor);
         Ok(info)
     }
@@ -379,7 +387,7 @@ pub(super) fn open_checked(
     if rows.applied() != applied {
         return Err(reader.corruption_error(
             0,
-            "snapshot was taken at a different Raft log position than expected",
+            "the snapshot's last applied Raft log position differs from the expected position",
         ));
     }
     Ok(rows)

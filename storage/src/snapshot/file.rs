@@ -29,8 +29,8 @@ use crate::{
 /// A snapshot store that keeps its files in one directory.
 pub struct FileSnapshots {
     engine: Arc<SnapshotEngine>,
-    /// The first I/O error that occurred while writing a snapshot. Once it is set, the store
-    /// reports that it has failed.
+    /// The first I/O error that occurred while writing a snapshot. After such an error, the
+    /// snapshot store reports its health as failed.
     first_error: Mutex<Option<Error>>,
 }
 

@@ -69,8 +69,8 @@ impl MemorySnapshots {
         Ok(Self { engine: SnapshotEngine::open(Box::new(backend), keys)?, is_crashed })
     }
 
-    /// Simulates a crash. Later writes fail with [`Error::Closed`], and published files remain on
-    /// the disk.
+    /// Simulates a crash. Later writes fail with [`Error::Closed`]. Completed snapshot files remain
+    /// on the simulated disk.
     pub fn crash(&self) {
         self.is_crashed.store(true, Ordering::SeqCst);
     }

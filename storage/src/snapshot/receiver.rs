@@ -45,8 +45,9 @@ impl BlockReceiver {
         }
         let engine = Arc::clone(engine);
         let mut writer = engine.create_writer()?;
-        // Allow the file's encryption key to be destroyed during the transfer. The peer may never
-        // finish, and that must not keep an old key alive.
+        // Allow the snapshot file's storage key to be destroyed during the transfer. Otherwise a
+        // peer that never finishes the transfer would prevent the destruction of an old key
+        // forever.
         writer.pause();
         let block = Vec::with_capacity(BLOCK_BYTES);
         let (offset, block_index, is_corrupt) = (0, 0, false);

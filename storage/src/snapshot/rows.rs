@@ -15,9 +15,9 @@ const MAGIC: [u8; 8] = *b"HELIOSNP";
 /// The snapshot format version that this build writes and reads.
 const VERSION: u32 = 1;
 
-/// Maximum size in bytes of a snapshot's applied position. The position holds the id of the last
-/// applied Raft log entry and the group's members with their addresses. With this limit, it fits in
-/// the snapshot's first block together with the header.
+/// Maximum size in bytes of the log position that a snapshot header stores. This value holds the id
+/// of the last applied Raft log entry, and the Raft group's members with their addresses. The limit
+/// ensures that the whole header fits in the snapshot's first block.
 pub(super) const MAX_APPLIED_BYTES: usize = 32 * 1024;
 
 const TAG_ROW: u8 = 1;
@@ -131,7 +131,7 @@ impl RowReader {
         let key = self.read_bytes(key_bytes)?;
         let value = self.read_bytes(value_bytes)?;
         if self.last_key.as_ref().is_some_and(|last| *last >= key) {
-            return Err(self.corruption_error("rows out of order"));
+            return Err(self.corruption_error("the rows in the snapshot are not sorted by key"));
         }
         self.last_key = Some(key.clone());
         self.row_count += 1;
@@ -170,7 +170,7 @@ impl RowReader {
         while out.len() < len {
             if self.block.is_empty() {
                 let Some(block) = self.blocks.read_payload(self.next_block)? else {
-                    return Err(self.corruption_error("unexpected end of file"));
+                    return Err(self.corruption_error("the snapshot file ends too early"));
                 };
                 self.next_block += 1;
                 self.block = block;

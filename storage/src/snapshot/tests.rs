@@ -449,7 +449,7 @@ fn format_matches_documentation() {
     let expected = concat!(
         "48454c494f534e50", // magic bytes `HELIOSNP`
         "00000001",         // format version
-        "00000002",         // group id
+        "00000002",         // id of the Raft group
         "00000004",         // length of the applied log position, in bytes
         "61742037",         // applied position "at 7"
         "01",

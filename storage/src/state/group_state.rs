@@ -32,9 +32,9 @@ use super::{
 };
 use crate::{Error, GroupId, ScrubStep, metrics};
 
-/// Number of obsolete rows that each checkpoint deletes. Rows become obsolete when a snapshot
-/// install replaces them. This batch size costs almost nothing, and still removes 1 million rows in
-/// about 2,000 checkpoints.
+/// Number of obsolete rows that each checkpoint deletes. Rows become obsolete when an installed
+/// snapshot replaces them. Deleting this many rows adds almost no cost to a checkpoint, and removes
+/// 1 million rows in about 2,000 checkpoints.
 const SWEEP_BATCH_ROWS: usize = 512;
 
 /// Bytes of rows written per batch while installing a snapshot. Each batch needs a sync, so batches
@@ -70,10 +70,10 @@ pub(super) struct Inner {
 /// Metadata about the rows of a Raft group that have been written to the state store.
 #[derive(Debug, Default)]
 pub(super) struct CommittedState {
-    /// Key ranges that may still hold obsolete rows of this group, for example from before a
-    /// snapshot install. These rows are deleted gradually.
+    /// Key ranges that may still hold obsolete rows of this Raft group, such as rows that an
+    /// installed snapshot has replaced. Each checkpoint deletes some of these rows.
     stale_ranges: Vec<StoreKeyRange>,
-    /// Digest of the current generation's rows.
+    /// Checksum of the Raft group's current rows in the state store, excluding obsolete rows.
     pub(super) digest: Digest,
     /// Progress of the background verification of this group's rows, if one is running.
     pub(super) scrub: Option<RowScrub>,
@@ -275,11 +275,11 @@ impl GroupState {
         Ok(())
     }
 
-    /// Computes the checksum of the group's rows after `batch` is applied. Also returns the updated
-    /// state of the scrub, if one is running.
+    /// Computes the checksum that the Raft group's rows will have after `batch` is applied. If a
+    /// background verification (scrub) of the rows is running, also returns its updated state.
     ///
-    /// Reads the old value of every changed row, even of rows inserted with `put_new`. The checksum
-    /// is therefore correct even if the caller wrongly declared a row as new.
+    /// This reads the old value of every changed row, including rows inserted with `put_new`. The
+    /// checksum is therefore correct even if `put_new` was wrongly called for an existing row.
     fn compute_digests(
         &self,
         batch: &[(Bytes, Option<Bytes>)],
@@ -300,8 +300,8 @@ impl GroupState {
         Ok((digest, scrub))
     }
 
-    /// Adds deletions of obsolete rows to `batch`, taking the rows from the last range in
-    /// `stale_ranges`. Returns `true` if these deletions leave that range empty.
+    /// Adds deletions to `batch` for some of the obsolete rows in the last key range of
+    /// `stale_ranges`. Returns `true` if no rows will remain in that range.
     fn add_sweep_deletes(
         &self,
         batch: &mut Vec<(Bytes, Option<Bytes>)>,
@@ -373,8 +373,9 @@ impl GroupState {
         self.switch_generation(row, batch, committed)
     }
 
-    /// Switches the group to the new set of rows that the metadata `row` describes. The switch is
-    /// committed atomically with `batch`, which holds the last of the new rows.
+    /// Makes a newly written set of rows the Raft group's current rows. `row` is the metadata row
+    /// that describes the new set. It is committed atomically with `batch`, which holds the final
+    /// rows of the new set.
     fn switch_generation(
         &self,
         row: GroupMetaRow,

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{Error, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 
-/// Minimum rows that a scan fetches from the store at once, so that a few memtable tombstones do
-/// not force a second fetch.
+/// Minimum number of rows that a scan fetches from the store at once. Some fetched rows may have
+/// been deleted in a memtable, and the extra rows then avoid a second fetch.
 const MIN_SCAN_BATCH_ROWS: usize = 16;
 
 /// Maximum rows that a scan fetches at once. With 64 KiB values, this is 16 MiB.
@@ -72,14 +72,17 @@ impl<'a> GroupWriteGuard<'a> {
         self.memtables.applied = Some(applied);
     }
 
-    /// Starts a checkpoint by making the current in-memory row changes read-only. Later writes go
-    /// to a new memtable. Returns `None` if another checkpoint is pending, or if a snapshot is
-    /// being written or installed.
+    /// Starts a checkpoint by making the current memtable (the row changes in memory) read-only.
+    /// Later writes go to a new memtable.
+    ///
+    /// Returns `None` if another checkpoint is pending, or if a snapshot is being written or
+    /// installed.
     pub fn freeze(&mut self) -> Option<PendingCheckpoint> {
         self.memtables.freeze()
     }
 
-    /// Calls `write` with the active memtable and the frozen memtable's entry for `key`, if any.
+    /// Calls `write` with two arguments: the writable memtable, and the change to `key`, if any, in
+    /// the older memtable that is waiting to be written to disk.
     fn with_active_memtable(
         &mut self,
         key: &[u8],
@@ -110,8 +113,8 @@ impl RowsWrite for GroupWriteGuard<'_> {
     fn put(&mut self, key: &[u8], value: Bytes) {
         assert_size_limits(key, &value);
         let memtables = &mut *self.memtables;
-        // `put` only needs to know whether the frozen (older, read-only) memtable deletes this key.
-        // Skip the lookup if that memtable has no deletions.
+        // Look up the key in the older, read-only memtable only if that memtable contains
+        // deletions. `Memtable::put` uses the result only to check whether the key was deleted.
         let frozen_with_deletes =
             memtables.frozen.as_ref().filter(|frozen| frozen.memtable.may_have_tombstones());
         memtables.active.put(
@@ -152,7 +155,11 @@ impl RowsWrite for GroupWriteGuard<'_> {
 
 fn assert_size_limits(key: &[u8], value: &[u8]) {
     let max_key_bytes = MAX_KEY_BYTES - PREFIX_BYTES;
-    assert!(key.len() <= max_key_bytes, "key of {} bytes exceeds {max_key_bytes}", key.len());
+    assert!(
+        key.len() <= max_key_bytes,
+        "row key of {} bytes exceeds the limit of {max_key_bytes} bytes",
+        key.len()
+    );
     assert!(
         value.len() <= MAX_VALUE_BYTES,
         "value of {} bytes exceeds {MAX_VALUE_BYTES}",
@@ -171,7 +178,8 @@ fn get(
     get_from_frozen_or_store(store, memtables, key)
 }
 
-/// Looks up `key` in the frozen memtable, then in the store.
+/// Looks up `key` in the read-only memtable of a pending checkpoint. If the key is not there, looks
+/// it up in the state store.
 fn get_from_frozen_or_store(
     store: &dyn StateStore,
     memtables: &MemtableSet,
@@ -226,7 +234,8 @@ fn scan(
     Ok(rows)
 }
 
-/// Merges both memtables over a key range in ascending order. The active memtable takes precedence.
+/// Iterates over the row changes of the writable memtable and the older, read-only memtable, in
+/// ascending key order. If both change the same key, only the newer change is returned.
 struct MemtableIter<'a> {
     active: Peekable<Range<'a, RowKey, MemtableEntry>>,
     frozen: Option<Peekable<Range<'a, RowKey, MemtableEntry>>>,
@@ -305,7 +314,7 @@ impl<'a> StoreCursor<'a> {
         Ok(self.next.as_ref())
     }
 
-    /// Consumes the row returned by the last `peek`.
+    /// Removes and returns the row that the last call to `peek` showed.
     fn pop(&mut self) -> Option<(Bytes, Bytes)> {
         self.next.take()
     }

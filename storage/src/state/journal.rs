@@ -44,8 +44,9 @@ const CRC_BYTES: usize = 4;
 /// Size of each journal write, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// The journal file is never truncated below this size. A normal checkpoint fits in this space, so
-/// its sync does not have to update the file's length.
+/// Size in bytes below which the checkpoint journal file is never truncated. A normal checkpoint
+/// fits in this space, so writing it does not change the file's length. The sync then does not have
+/// to update that length.
 const RETAINED_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A key and its new value, or `None` to delete the row.
@@ -57,8 +58,8 @@ pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
     /// Checksum of the metadata rows of all Raft groups, after this batch is applied.
     pub(super) groups_digest: Digest,
-    /// The keys and values that this batch changes. The values are already encrypted and
-    /// checksummed, exactly as they are stored in sled.
+    /// The sled keys that this batch changes, with their new values. The values are already
+    /// encrypted and checksummed, so they can be written to sled unchanged.
     pub(super) changes: Vec<Change>,
 }
 
@@ -71,9 +72,11 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates the journal in `dir`, syncs it, and returns its entry if complete.
+    /// Opens or creates the checkpoint journal in `dir` and syncs it. Also returns the batch that
+    /// the journal holds, if that batch is complete.
     ///
-    /// An incomplete entry is either a torn write or corruption, which the caller must distinguish.
+    /// An incomplete batch results from either an interrupted write or corruption. The caller must
+    /// determine which of the two happened.
     pub(super) fn open(dir: &Path) -> Result<(Self, Option<JournalEntry>), Error> {
         let path = dir.join(JOURNAL_FILE);
         let mut options = OpenOptions::new();
@@ -163,7 +166,8 @@ fn put_change((key, value): &Change, out: &mut BytesMut) {
 
 fn read_file(path: &Path) -> io::Result<Bytes> {
     use std::io::Read;
-    // No valid journal is longer than this, so do not allocate more for a corrupt file.
+    // Limit the read to the largest size that a valid journal can have, so that a corrupt file
+    // cannot cause a huge allocation.
     let max_bytes = (2 * MAX_BATCH_BYTES) as u64;
     let mut content = Vec::with_capacity(fs::metadata(path)?.len().min(max_bytes) as usize);
     File::open(path)?.take(max_bytes).read_to_end(&mut content)?;
@@ -184,7 +188,7 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     content.advance(MAGIC.len());
     let version = content.get_u32();
     if version < VERSION {
-        let reason = "the journal has an outdated format version";
+        let reason = "the checkpoint journal has an old format version that is no longer supported";
         return Err(Error::Corruption { path: path.to_path_buf(), offset: 0, reason });
     }
     if version > VERSION {
@@ -307,7 +311,7 @@ mod tests {
             assert_eq!(
                 decode(flipped.into(), &path).unwrap(),
                 None,
-                "a flipped bit in byte {offset} should be detected"
+                "decoding the journal should detect a flipped bit in byte {offset}"
             );
         }
     }

@@ -22,12 +22,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::digest::Digest;
 use crate::{Error, GroupId};
 
-/// Maximum key length in bytes, including the generation prefix. Real keys (a slot, a row type, a
-/// 16-byte hash and numbers) are much shorter.
+/// Maximum length in bytes of a key in the state store, including the 4-byte prefix that identifies
+/// the Raft group and the version of its rows. The keys that the relay uses are much shorter.
 pub const MAX_KEY_BYTES: usize = 1024;
 
-/// Number of bits in the key prefix that count the versions of a group's rows. A prefix is reused
-/// only after 4,095 snapshot installs, and each install first deletes any old rows with its prefix.
+/// Number of bits in the key prefix that hold the version of a Raft group's rows. Each snapshot
+/// install uses the next version, so a version is reused after 4,095 installs. Reuse is safe,
+/// because an install first deletes any old rows with the same prefix.
 const COUNTER_BITS: u32 = 12;
 const MAX_COUNTER: u32 = (1 << COUNTER_BITS) - 1;
 
@@ -35,10 +36,12 @@ const MAX_COUNTER: u32 = (1 << COUNTER_BITS) - 1;
 const MAX_GROUP_ID: u32 = (1 << (32 - COUNTER_BITS)) - 1;
 
 const GROUP_ROW_VERSION: u8 = 2;
-/// Size of a group metadata row's fixed fields, which precede the applied position.
+/// Size in bytes of the fixed-length fields in a Raft group's metadata row. The position of the
+/// last applied log entry follows these fields.
 const GROUP_ROW_HEADER_BYTES: usize = 1 + 4 + Digest::BYTES + 8 + 1;
 
-/// Length of the generation prefix on every store key.
+/// Length in bytes of the prefix that starts every key in the state store. The prefix identifies
+/// the Raft group and the version of its rows.
 pub(crate) const PREFIX_BYTES: usize = 4;
 
 /// A key prefix in the state store that identifies a Raft group and one version of its rows. Each
@@ -52,12 +55,16 @@ impl Generation {
     /// # Panics
     /// Panics if the group id does not fit in 20 bits.
     pub(crate) fn first(group: GroupId) -> Self {
-        assert!(group.0 <= MAX_GROUP_ID, "group {} exceeds {MAX_GROUP_ID}", group.0);
+        assert!(
+            group.0 <= MAX_GROUP_ID,
+            "Raft group id {} exceeds the maximum of {MAX_GROUP_ID}",
+            group.0
+        );
         Self((group.0 << COUNTER_BITS) | 1)
     }
 
-    /// Returns the key prefix for the next version of the group's rows, which the next snapshot
-    /// install uses.
+    /// Returns the key prefix for the next version of the Raft group's rows. The next installed
+    /// snapshot stores its rows under this prefix.
     pub(crate) fn next(self) -> Self {
         let counter = self.0 & MAX_COUNTER;
         let next = if counter == MAX_COUNTER { 1 } else { counter + 1 };
@@ -77,7 +84,7 @@ impl Generation {
         out.put_slice(key);
     }
 
-    /// Returns the key range of this generation's rows.
+    /// Returns the range of all store keys that start with this prefix.
     pub(crate) fn range(self) -> StoreKeyRange {
         StoreKeyRange { from: prefix(self.0), to: generation_end(self.0) }
     }
@@ -92,7 +99,7 @@ impl Generation {
     }
 }
 
-/// A half-open range of store keys: `from <= key < to`.
+/// A range of keys in the state store: `from <= key < to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreKeyRange {
     /// Inclusive lower bound.
@@ -109,10 +116,10 @@ pub(super) fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Returns the exclusive upper bound of all store keys that start with the prefix `generation`.
+/// Returns the exclusive end of the range of store keys that start with the prefix `generation`.
 fn generation_end(generation: u32) -> Bytes {
-    // The upper bound is normally the next key prefix. The highest prefix has no next one, so use
-    // the largest possible key instead.
+    // The range of keys with one prefix normally ends at the next higher prefix. For `u32::MAX`,
+    // there is no higher prefix, so use the largest possible key instead.
     generation.checked_add(1).map_or_else(|| Bytes::from_static(&[0xff; MAX_KEY_BYTES]), prefix)
 }
 
@@ -124,17 +131,17 @@ fn prefix(generation: u32) -> Bytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupMetaRow {
     pub(crate) generation: Generation,
-    /// Checksum of the group's current rows. The rows' keys are hashed without their generation
-    /// prefix.
+    /// Checksum of the Raft group's current rows. The checksum excludes the 4-byte prefix that the
+    /// store adds to each key.
     pub(crate) digest: Digest,
-    /// Number of durable log records at the time of the checkpoint. The log must have at least this
-    /// many at startup.
+    /// Number of the Raft group's log records that were synced when this checkpoint was written. If
+    /// the log has fewer records at startup, it has lost data.
     pub(crate) log_records: u64,
     pub(crate) applied: Option<Bytes>,
 }
 
 impl GroupMetaRow {
-    /// Returns the metadata row of a group that has no rows.
+    /// Returns the metadata row for a Raft group that has not stored any data yet.
     pub(crate) fn empty(generation: Generation) -> Self {
         Self { generation, digest: Digest::default(), log_records: 0, applied: None }
     }
@@ -177,16 +184,19 @@ impl GroupMetaRow {
             reason,
         };
         if row.first() != Some(&GROUP_ROW_VERSION) {
-            return Err(corruption_error("group metadata row has an unknown version"));
+            return Err(corruption_error(
+                "the Raft group's metadata row has an unknown format version",
+            ));
         }
         if row.len() < GROUP_ROW_HEADER_BYTES {
-            return Err(corruption_error("group metadata row is too short"));
+            return Err(corruption_error("the Raft group's metadata row is too short"));
         }
         let mut rest = row.slice(1..);
         let generation = rest.get_u32();
         if generation >> COUNTER_BITS != group.0 || generation & MAX_COUNTER == 0 {
             return Err(corruption_error(
-                "group metadata row has a generation that is invalid for this group",
+                "the Raft group's metadata row names a key prefix that is not valid for this \
+                 group",
             ));
         }
         let mut digest = [0; Digest::BYTES];

@@ -212,8 +212,8 @@ proptest! {
         for step in steps.into_iter().filter(|step| !matches!(step, Step::Crash)) {
             run = run.step(step);
         }
-        // Complete any checkpoint that an earlier random step started, so that the crash below
-        // interrupts a new checkpoint.
+        // Complete any checkpoint that the random test steps left pending. The test can then start
+        // a new checkpoint and simulate a crash during its commit.
         run.freeze();
         run.commit();
         run.write(0, Some(1), false);

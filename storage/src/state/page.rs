@@ -1,4 +1,5 @@
-//! The page format. A page holds adjacent rows that are encrypted, written and read as one value.
+//! The format of a page in the state store. A page holds rows with adjacent keys, and is encrypted,
+//! written and read as one unit.
 //!
 //! Before encryption, a page is a sequence of rows in ascending key order. Each row has these
 //! fields, with big-endian integers:
@@ -7,8 +8,8 @@
 //! - Length of the key suffix (`u16`) and of the value (`u16`).
 //! - The key suffix and the value.
 //!
-//! A value length of `ffff` marks a large value. A pointer replaces the value: file id, offset and
-//! length (each `u32`).
+//! A value length of `0xffff` marks a large value that is stored in a separate file. The row then
+//! holds a pointer instead of the value: file id, offset and length (each `u32`).
 
 use bytes::{Buf, BufMut, Bytes};
 

@@ -14,17 +14,17 @@ use super::{
 /// State of a scrub in progress over one group's rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RowScrub {
-    /// The key at which the scrub continues, without the store's generation prefix. All rows with
-    /// lower keys have been verified.
+    /// The row key at which the background verification continues. All rows with lower keys have
+    /// been verified. The key excludes the 4-byte prefix that the store adds.
     next_key: Bytes,
-    /// Checksum of the current values of all rows that the scrub has already read, which are the
-    /// rows below `next_key`.
+    /// Checksum of the rows that the background verification has already read, which are the rows
+    /// below `next_key`. The checksum is updated if one of these rows changes later.
     digest: Digest,
 }
 
 impl RowScrub {
-    /// Returns the row key at which the scrub continues. The key does not include the store's
-    /// generation prefix.
+    /// Returns the row key at which the background verification continues. The key excludes the
+    /// 4-byte prefix that the store adds.
     pub(super) fn next_key(&self) -> &Bytes {
         &self.next_key
     }

@@ -136,8 +136,8 @@ fn database_with_stale_rows_is_rebuilt_on_open() {
             0 => store.overwrite(&rows[5].0, Some(b"old")),
             1 => store.overwrite(&rows[5].0, None),
             2 => store.overwrite(&[&rows[5].0[..], b"x"].concat(), Some(b"deleted since")),
-            // The last two cases corrupt the group's metadata row: one deletes it, and the other
-            // replaces it with an outdated version.
+            // Cases 3 and 4 corrupt the Raft group's metadata row. Case 3 deletes the row, and case
+            // 4 replaces the row with an outdated version.
             3 => store.overwrite(&group, None),
             _ => {
                 let row = keys::GroupMetaRow::decode(GROUP, &store.get(&group).unwrap().unwrap());
@@ -159,8 +159,8 @@ fn erase_deletes_corrupt_rows() {
     let store = Arc::new(store);
     let state = GroupState::open(store.clone(), GROUP).unwrap();
     let mut write = state.write();
-    // Use a value that is large enough to be stored outside its page of rows, so that only this
-    // value is corrupted. A corrupt page would make the whole database fail.
+    // Use a value that is large enough to be stored outside its page of rows. The test can then
+    // corrupt only this value. Corrupting the page itself would make the whole database fail.
     write.put(&bytes("a"), vec![1; 9_000].into());
     write.set_applied(bytes("at 1"));
     let frozen = write.freeze().unwrap();

@@ -20,8 +20,9 @@ pub enum Lookup {
 }
 
 impl Lookup {
-    /// Returns the lookup result for a `key` that does not exist. The result holds the empty key
-    /// range between the neighboring keys `prev` and `next`, as far as they are known.
+    /// Returns the lookup result for a `key` that does not exist. The result is the empty key range
+    /// between `prev` and `next`, the nearest existing keys. If one of them is unknown, the range
+    /// extends only to `key` on that side.
     pub(super) fn gap_between(prev: Option<&[u8]>, key: &[u8], next: Option<&[u8]>) -> Self {
         let from = prev.map_or_else(|| Bytes::copy_from_slice(key), successor);
         let to = next.map_or_else(|| successor(key), Bytes::copy_from_slice);

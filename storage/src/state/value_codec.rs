@@ -17,8 +17,8 @@ pub(super) const MAX_ENCODING_OVERHEAD_BYTES: usize =
 
 const CRC_BYTES: usize = 4;
 const KEY_ID_BYTES: usize = 4;
-/// Fixed bytes that identify an encrypted row value. They are the start of both the AES-GCM
-/// associated data and the input of the value's checksum.
+/// Fixed bytes that mark a row value as encrypted. They are prepended to the AES-GCM associated
+/// data, and also to the data from which the value's checksum is computed.
 const TAG: [u8; 4] = *b"HGRW";
 
 /// Reason why a stored value could not be decoded.
@@ -55,8 +55,9 @@ pub(super) fn encode_value(key: &[u8], value: &[u8], encryptor: &Encryptor) -> V
 pub(super) fn encryption_key_id(key: &[u8], stored: &[u8]) -> Result<u32, ValueDecodeError> {
     let (value, crc) = stored.split_last_chunk::<CRC_BYTES>().ok_or(ValueDecodeError::Corrupt)?;
     let crc = u32::from_be_bytes(*crc);
-    // The checksum shows whether the value is encrypted. Try the checksum for encrypted values
-    // first, since almost all values are encrypted.
+    // Encrypted and unencrypted values use different checksum formulas, so the matching formula
+    // shows whether this value is encrypted. Try the formula for encrypted values first, because
+    // almost all values are encrypted.
     match value.first_chunk::<KEY_ID_BYTES>() {
         Some(key_id) if encrypted_crc(key, value) == crc => Ok(u32::from_be_bytes(*key_id)),
         _ if plain_crc(key, value) == crc => Ok(NO_KEY),

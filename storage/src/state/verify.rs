@@ -18,9 +18,9 @@ const SCAN_BATCH_ROWS: usize = 256;
 /// the disk.
 const MAX_THREADS: usize = 4;
 
-/// Returns the minimum number of Raft log records that each group must have, according to its last
-/// checkpoint. Pass the result to the log's configuration, so that recovery can detect lost
-/// records.
+/// Returns the minimum number of log records that each Raft group must have. Each group's last
+/// checkpoint saved this number. Put the result in the log's configuration, so that log recovery
+/// can detect lost records.
 ///
 /// # Errors
 /// Returns an error if the group metadata rows are unreadable or corrupt.
@@ -88,7 +88,8 @@ pub(super) fn check_group_rows(
     Ok(rows)
 }
 
-/// Verifies a group's rows against its checkpoint digest and returns their size in bytes.
+/// Checks that a Raft group's rows match the checksum that its last checkpoint saved. Returns the
+/// total size of the rows in bytes.
 pub(super) fn check_rows(
     store: &dyn StateStore,
     group: GroupId,

@@ -28,7 +28,8 @@ struct OnDisk {
 
 fn open(dir: &TempDir) -> SegmentLog {
     let mut config = SegmentLogConfig::new(dir.path(), 7);
-    // Use small limits so that a few writes roll segments and evict cached entries.
+    // Use small size limits, so that a few writes are enough to start new log segments and to evict
+    // cached entries.
     config.segment_bytes = 16 << 10;
     config.max_group_cache_bytes = 1 << 10;
     let (log, report) = SegmentLog::open(config).expect("the log should open");

@@ -32,7 +32,8 @@ const MAX_IN_FLIGHT_WRITES: u64 = 64;
 
 fn config(dir: &Path) -> SegmentLogConfig {
     let mut config = SegmentLogConfig::new(dir, 17);
-    // Use small segments so that crashes also hit segment rolls, compaction and deletion.
+    // Use small log segments, so that some crashes happen while a segment is being created,
+    // compacted or deleted.
     config.segment_bytes = 64 << 10;
     config.max_group_cache_bytes = 4 << 10;
     config
@@ -103,7 +104,8 @@ struct AckedWrites {
 impl AckedWrites {
     fn record_line(&mut self, line: &str) {
         let mut words = line.trim().split(' ');
-        // Ignore the test harness's own output and lines truncated by the kill.
+        // Ignore lines that are not complete write reports. Such lines come from the test harness,
+        // or were cut off when the child process was killed.
         if words.next() != Some("acked") {
             return;
         }
@@ -117,7 +119,8 @@ impl AckedWrites {
         self.lines += 1;
     }
 
-    /// Returns a description of each acknowledged write that is missing from the log.
+    /// Checks that `log` contains every write that the child process reported as durable. Returns a
+    /// description of each missing write.
     fn missing(&self, log: &SegmentLog) -> Vec<String> {
         let mut missing = Vec::new();
         for ((kind, group), minimum) in &self.minimum {
@@ -156,7 +159,8 @@ fn spawn_child(dir: &Path, environment: &[(&str, &Path)]) -> (Child, BufReader<C
     (child, output)
 }
 
-/// Kills the child after it reports `lines` writes, and records everything that it reported.
+/// Kills the child process after it has reported `lines` durable writes. Adds all writes that the
+/// child reported to `acked`.
 fn kill_after(
     lines: usize,
     (mut child, mut output): (Child, BufReader<ChildStdout>),
@@ -222,7 +226,8 @@ fn library(out_dir: &Path) -> PathBuf {
     library
 }
 
-/// Replaces `dir` with the synced data that the preload library saved in `shadow`.
+/// Simulates a power loss by replacing the contents of `dir` with only the data that was synced. A
+/// library preloaded into the child process has saved that data in the directory `shadow`.
 fn cut_power(dir: &Path, shadow: &Path) {
     fs::remove_dir_all(dir).expect("the test directory should be writable");
     fs::create_dir(dir).expect("the test directory should be writable");

@@ -44,7 +44,7 @@ enum Step {
         count: u64,
         max_bytes: usize,
     },
-    /// Closes the log cleanly and reopens it.
+    /// A test step that closes the log normally and opens it again.
     Reopen,
     /// Simulates a process kill. All written data survives, even if it was not synced.
     Kill,
@@ -80,7 +80,8 @@ impl ModelGroup {
     }
 }
 
-/// A log implementation under test that can be reopened and killed.
+/// Wraps a log implementation for the tests, so that they can reopen the log or simulate a killed
+/// process.
 trait Fixture {
     fn log(&self) -> &dyn LogStore;
     fn flush(&self);
@@ -124,9 +125,9 @@ impl Fixture for OnDisk {
                 let mut names: Vec<_> = names
                     .map(|name| name.expect("the directory entry should have a name").path())
                     .collect();
-                // Sort the files so that the watermark file, which records how far the log is
-                // synced, is copied first. As after a real kill, it then never refers to data that
-                // the segments lack.
+                // Sort the files so that the watermark file is copied before the log segments. That
+                // file records how far the log is synced. If it were copied last, it could refer to
+                // data that the copied segments do not have, which cannot happen after a real kill.
                 names.sort_by_key(|path| (path.extension().is_some(), path.clone()));
                 names
             };

@@ -19,7 +19,8 @@ use heliograph_storage::{
     SledConfig, SledStore, SnapshotStore, StateOpenOutcome, StateStore,
 };
 
-/// Store names, used both in the child's reports and as directory names.
+/// Name of the state store. Like `SNAPSHOTS`, it is used as a directory name and in the lines that
+/// the child process prints.
 const STATE: &str = "state";
 const SNAPSHOTS: &str = "snapshots";
 
@@ -28,8 +29,7 @@ const DIR_ENV_VAR: &str = "HELIOGRAPH_STATE_KILL_DIR";
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
 const ROUNDS: u64 = 15;
-/// Number of log entries that the test applies between two checkpoints. `SNAPSHOT_CHECKPOINTS` is
-/// the number of checkpoints between two snapshots.
+/// Number of log entries that the test applies between two checkpoints.
 const CHECKPOINT_ENTRIES: u64 = 25;
 const SNAPSHOT_CHECKPOINTS: u64 = 7;
 
@@ -121,7 +121,8 @@ fn run_and_kill(mut command: Command, store_name: &str, reports: usize) -> BTree
     let mut durable = BTreeMap::new();
     let mut report_count = 0;
     for line in lines {
-        // The test harness may have printed a prefix on the same line.
+        // Search the whole line for the child's report, because the test harness may have printed
+        // other text at the start of the line.
         let Some((_, report)) = line.split_once(store_name) else {
             continue;
         };

@@ -56,7 +56,8 @@ pub(crate) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogE
     LogEntry { position: LogPosition { term, index }, payload: Bytes::from(payload) }
 }
 
-/// Reads all entries of a range, however many reads it takes.
+/// Reads all of the Raft group's log entries with `from <= index < to`. Repeats the read call as
+/// often as needed.
 pub(crate) fn read_all(log: &dyn LogStore, group: GroupId, from: u64, to: u64) -> Vec<LogEntry> {
     let mut entries: Vec<LogEntry> = Vec::new();
     loop {

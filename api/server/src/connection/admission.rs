@@ -70,8 +70,8 @@ impl ListenerState {
         })
     }
 
-    /// Acquires a connection slot for `address`, or returns `None` if a limit is reached. Trusted
-    /// proxies are subject only to the total limit.
+    /// Counts a new connection from `address` toward the listener's connection limits. Returns
+    /// `None` if a limit is reached. The per-address limit does not apply to trusted proxies.
     pub(crate) fn admit(&self, address: IpAddr) -> Option<AdmissionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let (free, capacity) = (self.permits.available_permits(), self.limits.max_connections);
@@ -120,7 +120,8 @@ impl ListenerState {
         self.is_banned(address) && !Subnet::any_contains(&self.trusted_proxies, address)
     }
 
-    /// Returns the limit key for a request, taking forwarding headers into account.
+    /// Returns the client address whose rate and connection limits apply to a request. If `peer` is
+    /// a trusted proxy, the address comes from the forwarding headers.
     pub(crate) fn client_addr(&self, headers: &HeaderMap, peer: IpAddr) -> ClientAddr {
         let (address, is_ambiguous) =
             forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
@@ -146,9 +147,9 @@ impl ListenerState {
         let suppressed = last_warning.replace((now, 0)).map_or(0, |(_, suppressed)| suppressed);
         tracing::warn!(
             suppressed,
-            "clients behind a trusted proxy were rejected because they share the limits of its \
-             address; configure the proxy to send `X-Forwarded-For`, or add its address to \
-             `shared-networks` with `heliograph cluster set`"
+            "requests were rejected because all clients behind a trusted proxy share the limits \
+             of the proxy's address; configure the proxy to send `X-Forwarded-For`, or add the \
+             proxy's address to `shared-networks` with `heliograph cluster set`"
         );
     }
 
@@ -187,9 +188,9 @@ impl ListenerState {
         }
     }
 
-    /// Waits until a long poll should end early to make room for other connections. When a
-    /// connection limit is almost reached, the oldest long polls are ended before any new
-    /// connection is rejected.
+    /// Waits until the calling long poll should end early to make room for other connections. When
+    /// a connection limit is almost reached, the server first ends the oldest long polls. It
+    /// rejects new connections only after that.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
         let client_nearly_full = client_addr
@@ -247,11 +248,10 @@ mod tests {
             "the long poll should not be evicted while slots are free"
         );
         while eviction.as_mut().now_or_never().is_none() {
-            held.push(
-                state
-                    .admit(addresses.next().unwrap())
-                    .expect("a long poll should be evicted before a connection is rejected"),
-            );
+            held.push(state.admit(addresses.next().unwrap()).expect(
+                "the server should end a long poll early before it rejects a new \
+                         connection",
+            ));
         }
         held.len()
     }
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(
             state.last_warning.lock().map(|(_, suppressed)| suppressed),
             Some(1),
-            "the second warning should be suppressed"
+            "the second warning about the proxy's limit should not be logged"
         );
         assert!(state.admit_request(&HeaderMap::new(), proxy).is_ok());
         assert!(
@@ -295,11 +295,13 @@ mod tests {
         assert_eq!(
             admit_until_eviction(0..=255).await,
             60,
-            "eviction should start at 60 of 64 slots"
+            "the server should start to end long polls early when 60 of 64 allowed connections \
+             are open"
         );
         assert!(
             admit_until_eviction(std::iter::repeat(7)).await < 32,
-            "one address should trigger eviction before it holds half of the slots"
+            "the server should end a long poll early before one address holds half of the \
+             allowed connections"
         );
     }
 }

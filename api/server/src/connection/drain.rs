@@ -60,14 +60,15 @@ struct CloseSchedule {
     interval: Duration,
 }
 
-/// The signals and schedule for one attempt to drain the node's client connections. If the drain is
-/// canceled, a fresh `DrainRound` replaces this one.
+/// The cancellation tokens and the WebSocket closing schedule for one drain of the node's client
+/// connections. If a drain is canceled, a new `DrainRound` is created for the next drain.
 pub(crate) struct DrainRound {
     /// Canceled when HTTP connections must close.
     draining: CancellationToken,
     /// Canceled when WebSockets must close.
     closing: CancellationToken,
-    /// Schedule for closing WebSockets. If `None`, all close immediately.
+    /// Schedule that spreads the closing of WebSockets over time during a drain. If `None`, all
+    /// WebSockets close immediately.
     schedule: Mutex<Option<CloseSchedule>>,
 }
 
@@ -170,7 +171,8 @@ impl DrainController {
         self.connections.token()
     }
 
-    /// Returns `true` if the node is draining HTTP connections.
+    /// Returns `true` if the node is draining, which means that HTTP connections close after their
+    /// next response.
     pub fn is_draining(&self) -> bool {
         self.current.read().draining.is_cancelled()
     }
@@ -253,7 +255,7 @@ mod tests {
                     );
                     assert!(
                         close_at <= start + interval * (index + 1),
-                        "the close time should not be after its slot"
+                        "the WebSocket should close before the end of its scheduled interval"
                     );
                     latest = latest.max(close_at);
                     drop(socket);

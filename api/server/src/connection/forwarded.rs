@@ -71,11 +71,12 @@ pub(crate) fn client_ip(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -
     clients.all(|other| other == client_ip).then_some(client_ip).flatten()
 }
 
-/// Returns the IP address to use for rate limiting, and an "ambiguous" flag. The flag is `true` if
-/// the request came through a trusted proxy whose headers do not clearly identify the client.
+/// Returns the IP address to use for rate limiting, and a flag that tells whether the client is
+/// ambiguous. The client is ambiguous if the request came through a trusted proxy whose headers do
+/// not clearly identify the client.
 ///
-/// An attacker can make its own requests ambiguous. All ambiguous requests from a proxy therefore
-/// share one rate limit, which is separate from the limit for the proxy's own requests.
+/// An attacker can cause this on purpose. All such requests from one proxy therefore share one rate
+/// limit. The proxy's own requests have a separate limit, so the attacker cannot use that limit up.
 pub(crate) fn rate_limit_ip(
     headers: &HeaderMap,
     peer: IpAddr,
@@ -211,8 +212,8 @@ mod tests {
         assert_eq!(client(&x_forwarded("unknown"), "127.0.0.1"), None);
         let rfc7239 = "for=\"[2001:db8::7]:4711\";proto=https, for=10.0.0.3:80";
         assert_eq!(client(&[("forwarded", rfc7239)], "127.0.0.1"), expect_ip("2001:db8::7"));
-        // The client sent an invalid `X-Forwarded-For` value, and the proxy appended the real
-        // client address. The appended address must be used.
+        // Simulate a client that sent an invalid `X-Forwarded-For` value, to which the proxy
+        // appended the real client address. Check that the server uses the appended address.
         assert_eq!(client(&x_forwarded("\u{ff}, 192.0.2.9"), "127.0.0.1"), expect_ip("192.0.2.9"));
         let lines = [("x-forwarded-for", "10.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(client(&lines, "127.0.0.1"), expect_ip("192.0.2.9"));
@@ -227,7 +228,7 @@ mod tests {
         assert_eq!(
             client(&[("x-forwarded-proto", "https")], "127.0.0.1"),
             None,
-            "a proxied request without a client address should not identify a client"
+            "the client should be unknown if the proxy forwards no client address"
         );
     }
 
@@ -254,7 +255,8 @@ mod tests {
         assert_eq!(
             rate_limit_ip(&[], PROXY),
             expect_ip(PROXY),
-            "the proxy's own request should count like any other address"
+            "a request that the proxy itself makes should count toward the limit of the proxy's \
+             address"
         );
         assert_eq!(rate_limit_ip(&[("x-forwarded-proto", "https")], PROXY), ambiguous);
     }

@@ -13,14 +13,14 @@ use tokio::{
 
 /// Maximum number of tracked probers, enough for several proxies and an orchestrator.
 const MAX_PROBERS: usize = 64;
-/// If a regular caller of `/readyz` is later than this with its next probe, the node assumes that
-/// the caller has stopped probing.
+/// Maximum time by which a regular `/readyz` probe may be late. After this time, the node assumes
+/// that the caller has stopped probing.
 const PROBE_TOLERANCE: Duration = Duration::from_millis(250);
 /// Extra wait after the proxies have seen that the node is not ready. It lets them stop routing to
 /// the node, and lets the requests that they already forwarded arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
 
-/// Identifies a prober by IP address and user agent.
+/// Identifies a caller of the readiness probe `/readyz` by its IP address and user agent.
 pub(crate) type ProberId = (IpAddr, String);
 
 struct ProbeHistory {
@@ -30,8 +30,8 @@ struct ProbeHistory {
 }
 
 impl ProbeHistory {
-    /// Returns the expected time of the next probe, or `None` if the prober is not probing
-    /// regularly.
+    /// Returns the time at which this caller is expected to probe `/readyz` again, or `None` if the
+    /// caller does not probe regularly.
     fn next_probe(&self, now: Instant) -> Option<Instant> {
         let next_probe = self.last_probe + self.interval?;
         (now < next_probe + PROBE_TOLERANCE).then_some(next_probe)
@@ -81,8 +81,8 @@ impl ReadinessProbers {
             probed.as_mut().enable();
             let Some(next_probe) = self.last_pending_probe(deadline) else { break };
             has_waited = true;
-            // Wait for the next readiness probe. If it does not arrive on time, the next loop
-            // iteration assumes that its sender has stopped probing.
+            // Wait for the next readiness probe. If the probe does not arrive on time, the next
+            // loop iteration stops waiting for that caller.
             let _ = timeout_at((next_probe + PROBE_TOLERANCE).min(deadline), probed).await;
         }
         if has_waited {
@@ -90,10 +90,10 @@ impl ReadinessProbers {
         }
     }
 
-    /// Returns the time of the last readiness probe that a shutdown must wait for.
+    /// Returns the expected time of the last `/readyz` probe that a shutdown must wait for.
     ///
-    /// Considers only callers that still see the node as ready and are expected to probe again
-    /// before `deadline`.
+    /// A shutdown waits for a caller only if two conditions hold: the caller still sees the node as
+    /// ready, and its next probe is expected before `deadline`.
     fn last_pending_probe(&self, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
         let probers = self.probers.lock();
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(
             start.elapsed(),
             Duration::ZERO,
-            "probers that saw the node as not ready should not be awaited"
+            "the shutdown should not wait for callers that already saw the node as not ready"
         );
     }
 
@@ -167,7 +167,10 @@ mod tests {
         probe(Arc::clone(&probers), "caddy", 3, true).await;
         let start = Instant::now();
         probers.wait_until_notified(5 * SECOND).await;
-        assert!(start.elapsed() < SECOND, "a stopped prober should not delay the shutdown");
+        assert!(
+            start.elapsed() < SECOND,
+            "a caller that stopped probing /readyz should not delay the shutdown"
+        );
         probers.record_probe(prober("slow"), true);
         sleep(30 * SECOND).await;
         probers.record_probe(prober("slow"), true);

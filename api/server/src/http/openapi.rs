@@ -49,8 +49,9 @@ impl RenderedSpec {
     }
 }
 
-/// Number of nesting levels at which OpenAPI fragments are merged. Two fragments may share a path,
-/// but may not define the same operation or the same component.
+/// Number of JSON nesting levels that are merged when the frontends' OpenAPI fragments are combined
+/// into one document. With this depth, two fragments may use the same URL path, but may not define
+/// the same operation or component.
 const MAX_MERGE_DEPTH: u8 = 2;
 
 fn merge(

@@ -12,8 +12,9 @@ use crate::{
     Problem, Throttle, TrafficDirection, codes, connection::write_timeout::is_memory_exhausted,
 };
 
-/// Minimum upload rate. The body timeout grows by 1 second each time this many bytes arrive. A 9.6
-/// kbit/s GSM link is slightly faster.
+/// Minimum upload rate for a request body, in bytes per second. The timeout for reading the body
+/// grows by 1 second each time this many bytes arrive. Even a GSM link with 9.6 kbit/s is fast
+/// enough.
 const MIN_BYTES_PER_SECOND: usize = 1024;
 
 pub(crate) fn too_large(max_bytes: usize) -> Problem {

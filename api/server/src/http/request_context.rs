@@ -141,8 +141,8 @@ impl RequestContext {
         self.is_from(&self.listener.trusted_proxies)
     }
 
-    /// Waits until the connection's slot is needed for another client. A long poll should then
-    /// respond and close the connection.
+    /// Waits until a connection limit is almost reached and this connection should make room for
+    /// another client. A long poll should then respond and close the connection.
     pub async fn eviction_requested(&self) {
         self.listener.eviction_requested(self.client_addr()).await;
     }
@@ -156,7 +156,8 @@ impl RequestContext {
 
     /// Returns the peer address and user agent, which together identify a readiness prober.
     pub(crate) fn prober_id(&self) -> Option<ProberId> {
-        /// A prober's user agent is only a name and a version.
+        /// Number of `User-Agent` characters that are kept to identify a caller of `/readyz`. This
+        /// is enough, because such callers send only a name and a version.
         const MAX_USER_AGENT_CHARS: usize = 64;
         let user_agent = self
             .parts

@@ -272,8 +272,8 @@ impl Dispatcher {
             .extensions
             .get::<PeerInfo>()
             .expect("the listener adds PeerInfo to every request");
-        // Probes bypass admission limits. A proxy's health check must succeed even if its clients
-        // exceed their limits.
+        // Do not apply bans and per-address limits to health probes. A proxy's health check must
+        // succeed even if the clients behind the proxy exceed their limits.
         let permit = match resource.is_probe {
             true => None,
             false => self.listener.admit_request(&parts.headers, peer.address)?,

@@ -12,8 +12,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Determines the largest burst. A client may transfer at once as many bytes as its bandwidth limit
-/// allows in this time.
+/// Sets the size of the largest allowed burst of traffic. The burst size in bytes is the client's
+/// bandwidth limit multiplied by this duration.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// A throttled client waits until it may transfer at least this many bytes, which avoids tiny
 /// transfers. If the bytes-per-second limit is lower than this value, that limit is used instead.

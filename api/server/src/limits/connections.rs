@@ -4,9 +4,9 @@
 //! An address may hold `free² / capacity + 1` connections. `capacity` is the listener's maximum
 //! number of connections, and `free` is the unused part of that maximum.
 //!
-//! One address can therefore take about 40% of an empty listener, and an attacker needs about 420
-//! addresses to use up 50,000 connections. If each address could hold `free` connections, 16
-//! addresses would be enough.
+//! On an idle listener, one address can therefore open about 40% of the maximum. An attacker needs
+//! about 420 addresses to use up 50,000 connections. With the simpler limit of `free` connections
+//! per address, an attacker would need only 16 addresses.
 
 use std::{
     collections::HashMap,
@@ -64,11 +64,11 @@ impl ClientAddr {
         Self { is_ambiguous, ..self }
     }
 
-    /// Returns the string under which this address's usage of limits is stored. The caller must
-    /// conceal the string with a secret, because IP addresses are personal data.
+    /// Returns the storage key for this address's usage counters. The key contains the IP address,
+    /// which is personal data, so the caller must conceal the key with a secret.
     ///
-    /// The string changes when the operator marks the address as shared by many users. The usage of
-    /// the address then starts again from zero.
+    /// The key changes when the operator marks the address as shared by many users. The counters of
+    /// the address then start again from zero.
     pub fn limit_key(&self) -> String {
         let shared = if self.is_shared { " shared" } else { "" };
         let ambiguous = if self.is_ambiguous { " unclear" } else { "" };
@@ -101,11 +101,12 @@ pub(crate) fn per_client_limit(free: usize, capacity: usize) -> usize {
     free.saturating_mul(free) / capacity + 1
 }
 
-/// Returns `true` if a connection limit is almost reached, so that long polls should be ended to
-/// make room.
+/// Returns `true` if a connection limit is almost reached. The server should then end long polls
+/// early to make room for new connections.
 ///
-/// The threshold includes a margin of 2. A new connection both raises an address's count and lowers
-/// its [`per_client_limit`], so it can reduce `free` by 2.
+/// The threshold includes a margin of 2, because one new connection can reduce `free` by 2. The
+/// connection adds 1 to its address's connection count, and can also lower that address's
+/// [`per_client_limit`] by 1.
 pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
     free <= capacity / 32 + 2
 }

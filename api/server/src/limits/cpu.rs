@@ -23,8 +23,8 @@ use tokio::{
 
 use crate::{ClientAddr, metrics::THROTTLED};
 
-/// Period for which unused CPU time is saved for later use. The saved time lets short bursts of
-/// work run without delay.
+/// Sets the size of the largest burst of CPU usage. A frontend or client can save up its unused CPU
+/// allowance for at most this duration, so that short bursts of work run without delay.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum CPU time charged for polling a future once. If a poll takes longer, the process was
 /// suspended, and the client should not be charged for that time.
@@ -88,8 +88,8 @@ impl CpuBudget {
     /// `client`. The task is paused while either limit is exceeded.
     ///
     /// The returned future must be polled whenever it is woken, for example by spawning it. Do not
-    /// await it inside another CPU-limited task. It may be first in the queue of paused tasks, and
-    /// would then block the tasks behind it.
+    /// await the future inside another CPU-limited task. Paused tasks wait in a queue, so a future
+    /// that is not polled would block all tasks behind it.
     pub fn limit(
         &self,
         client: ClientAddr,
@@ -116,8 +116,9 @@ impl CpuBudget {
     /// Delays an HTTP request until the frontend and the client are within their CPU limits. Then
     /// runs `handler` and counts its CPU time toward both limits.
     ///
-    /// HTTP requests do not wait in the queue of paused tasks. The HTTP server may stop polling a
-    /// handler, which would block that queue.
+    /// Unlike other CPU-limited tasks, an HTTP request sleeps instead of waiting in a queue. This
+    /// is because the HTTP server may stop polling a handler, and that handler would then block the
+    /// whole queue.
     pub(crate) async fn limit_request<T>(
         &self,
         client: Option<ClientAddr>,
@@ -152,8 +153,8 @@ impl CpuBudget {
                 .retain(|_, bucket| Arc::strong_count(bucket) > 1 || *bucket.empty_at.lock() > now);
             clients.sweep_at = MIN_SWEEP_SIZE.max(2 * clients.buckets.len());
         }
-        // A normal address may use half of the frontend's CPU limit. An address that the operator
-        // has marked as shared by many users may use all of it.
+        // Limit one client address to half of the frontend's CPU limit. If the operator has marked
+        // the address as shared by many users, allow the frontend's whole limit.
         let threads = frontend.bucket.threads * f64::from(client.scale_limit(1).min(2)) / 2.0;
         let bucket = clients.buckets.entry(client).or_insert_with(|| Bucket::new(threads).into());
         Some(Account { frontend: Arc::clone(frontend), client: Arc::clone(bucket) })
@@ -227,8 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// Simulated CPU time that polling a test task once takes. The task simulates this by calling
-    /// `advance` on Tokio's paused clock.
+    /// Simulated CPU time for one poll of a test task. The task simulates using this time by
+    /// advancing Tokio's paused clock.
     const POLL: Duration = Duration::from_millis(5);
     const RUN: Duration = Duration::from_secs(60);
 
@@ -237,8 +238,8 @@ mod tests {
         IpAddr::from([10, 0, high, low]).into()
     }
 
-    /// Spawns `tasks` CPU-limited tasks that are always busy. Returns a function that reports the
-    /// CPU time they have used, as a percentage of the test duration `RUN`.
+    /// Spawns the given number of CPU-limited tasks, which are always busy. Returns a function that
+    /// reports the total CPU time of these tasks, as a percentage of the test duration `RUN`.
     fn spawn_busy(
         budget: &CpuBudget,
         client: ClientAddr,
@@ -286,8 +287,9 @@ mod tests {
         for _ in 0..200 {
             budget.limit_request(Some(client(1)), advance(POLL)).await;
         }
-        // One client may use half of the 20% limit. At 10%, 1 s of CPU time takes 10 s, minus the 1
-        // s that is allowed as a burst.
+        // The requests use 1 s of CPU time in total. One client may use half of the frontend's 20%
+        // limit, so the requests would take 10 s. The allowed burst saves 1 s, which leaves about 9
+        // s.
         assert!((8.5..9.5).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
     }
 

@@ -12,9 +12,9 @@ use std::sync::{
 
 use crate::metrics;
 
-/// Memory reservations are rounded down to a multiple of this size. A smaller amount needs no
-/// tracking, because it is no more than the memory of the connection itself. Most requests and
-/// frames therefore never update the shared usage counter.
+/// Memory reservations are rounded down to a multiple of this size before they are counted. Most
+/// requests and frames are smaller, so they never update the shared usage counter. Ignoring such
+/// amounts is safe, because the connection itself uses at least as much memory.
 const GRANULARITY_BYTES: usize = 8 * 1024;
 
 /// The client's memory budget is exhausted.
@@ -36,8 +36,9 @@ impl MemoryPool {
 
     /// Returns the memory budget for one connection.
     ///
-    /// `client_usage` counts the bytes held by all connections of the same client address. If it is
-    /// `None`, the per-client limit applies to each reservation separately.
+    /// `client_usage` is the counter of the bytes held by all connections of the same client
+    /// address. Without this counter, each reservation is checked against the per-client limit on
+    /// its own.
     pub(crate) fn budget(self: &Arc<Self>, client_usage: Option<Arc<AtomicUsize>>) -> MemoryBudget {
         MemoryBudget { pool: Arc::clone(self), client_usage }
     }
@@ -208,7 +209,11 @@ mod tests {
         };
         let (one, other) = (client_usage(), client_usage());
         let first = hoard(&one);
-        assert_eq!(one.load(Relaxed), 32 * MIB, "one client should get half of the pool");
+        assert_eq!(
+            one.load(Relaxed),
+            32 * MIB,
+            "one client should be able to reserve half of the total memory budget"
+        );
         let second = hoard(&other);
         assert_eq!(other.load(Relaxed), 16 * MIB);
         assert_eq!(pool.budget(Some(client_usage())).reservation().try_resize(16 * MIB), Ok(()));

@@ -147,8 +147,8 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         now: Instant,
         overdraw: bool,
     ) -> RateLimitStatus {
-        // Usage is measured in time. Each request uses `interval`, the average time between
-        // requests at the allowed rate.
+        // The rate limiter measures usage as time instead of counting requests. Each request costs
+        // `interval`, which is the time between two requests at the allowed rate.
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let capacity = interval * rate.burst;
         let stripe = self.hasher.hash_one(key) as usize % STRIPES;

@@ -65,8 +65,8 @@ const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 pub(crate) struct AcceptLoop {
     pub(crate) socket: TcpListener,
     pub(crate) shared: Arc<Shared>,
-    /// State for connections over the limit. Its handler serves probes and returns 503 for
-    /// everything else.
+    /// Shared state for the connections that exceed the listener's connection limit. The HTTP
+    /// handler in this state serves health probes and returns 503 for all other requests.
     pub(crate) overflow_shared: Arc<Shared>,
     pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
     /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
@@ -98,8 +98,8 @@ impl AcceptLoop {
                         continue;
                     }
                     counter!(CONNECTIONS_REJECTED).increment(1);
-                    // The connection limit is reached. A listener that serves HTTP keeps the
-                    // connection briefly to send an error response. Any other listener closes the
+                    // The connection limit is reached. If this listener serves HTTP, keep the
+                    // connection open briefly to send an error response. Otherwise, close the
                     // connection immediately.
                     if self.overflow_shared.handler.is_some() {
                         let admission = AdmissionPermit::overflow(overflow.acquire().await);
@@ -159,8 +159,8 @@ impl AcceptLoop {
     }
 }
 
-/// Limits the number of extra connections that are briefly accepted when the listener has reached
-/// its connection limit.
+/// Limits the number of connections above the listener's connection limit. Such connections stay
+/// open only briefly, to receive an error or a health probe result.
 struct OverflowPool {
     permits: Arc<Semaphore>,
     /// When notified, closes the oldest of the connections that exceed the listener's connection
@@ -193,8 +193,9 @@ impl OverflowPool {
         task: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         tokio::select! {
-            // Poll the task first, so that a finished connection does not take a signal that is
-            // meant to close an open connection.
+            // Poll the connection's task before the `evict_oldest` signal. Otherwise a connection
+            // that has already finished could consume the signal, and no open connection would be
+            // closed.
             biased;
             result = task => result,
             () = self.evict_oldest.notified() => Ok(()),

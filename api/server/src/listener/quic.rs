@@ -152,7 +152,8 @@ fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig
 
 async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskTracker) {
     while let Some(incoming) = endpoint.accept().await {
-        // Validate the source address before counting it, because UDP addresses can be spoofed.
+        // Validate the client's IP address before counting the connection toward that address's
+        // limit, because UDP source addresses can be spoofed.
         if !incoming.remote_address_validated() {
             // Send a QUIC Retry packet to validate the client's address. The result is ignored,
             // because `retry` fails only if the address is already validated.

@@ -350,7 +350,7 @@ async fn linger(mut stream: impl AsyncRead + Unpin) {
             }
         }
     };
-    // Discard the client's remaining data for at most `LINGER_TIMEOUT`. Then close the connection,
-    // even if the client is still sending.
+    // Read and discard the client's remaining data for at most `LINGER_TIMEOUT`. After this
+    // timeout, close the connection even if the client is still sending.
     let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

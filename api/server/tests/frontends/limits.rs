@@ -107,8 +107,8 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
     let node = TestNode::start();
     let connection = node.connect_quic("echo").await.unwrap();
     let sent = Arc::new(AtomicUsize::new(0));
-    // The echo frontend reads only the first stream of a connection. Leave that stream empty, so
-    // that the data on the other streams is never read.
+    // The test's echo frontend reads only the first QUIC stream of a connection. Open that stream
+    // and send nothing on it, so that the server never reads the data on the other streams.
     let _first = connection.open_bi().await.unwrap();
     for _ in 0..4 {
         let (mut stream, _) = connection.open_bi().await.unwrap();

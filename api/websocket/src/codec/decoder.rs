@@ -155,8 +155,8 @@ impl Decoder {
         };
         self.header_len = 0;
         self.validate_header(&header)?;
-        // Return only the number of bytes taken from `input`. The first `buffered` bytes of the
-        // frame header came from an earlier call.
+        // Subtract `buffered` from the header length to get the number of bytes consumed from
+        // `input`. The first `buffered` bytes of the frame header came from an earlier call.
         Ok((length - buffered, Some(header)))
     }
 

@@ -17,7 +17,7 @@ pub use frame::{
 #[non_exhaustive]
 pub enum ProtocolError {
     /// One of the bits RSV1 to RSV3 is set, but no extension was negotiated.
-    #[error("frame has a reserved bit set")]
+    #[error("the WebSocket frame sets a reserved bit, which is not allowed")]
     ReservedBits,
     /// The frame uses a reserved opcode.
     #[error("frame has an unknown opcode")]

@@ -10,7 +10,8 @@ use crate::{
     encryption::{CIPHERTEXT_OFFSET, Encryptor, KeyView, NO_KEY},
 };
 
-/// Size of the prefix of an entries record, which holds the first index and the entry count.
+/// Size in bytes of the fields that precede the Raft entries in a log record. These fields are the
+/// log index of the first entry and the number of entries.
 pub(crate) const ENTRIES_HEADER_BYTES: usize = 16;
 /// Size of an entry header: term, length, storage key id and checksum.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 20;
@@ -19,10 +20,12 @@ const FLAG_VOTE: u32 = 1;
 const FLAG_PURGED: u32 = 2;
 const FLAG_LAST: u32 = 4;
 const FLAG_CORRUPT: u32 = 8;
-/// Size of the fixed-length fields of each group in a state record.
+/// Size in bytes of the fixed-length fields in one Raft group's summary. Each log segment starts
+/// with such a summary for every group.
 const STATE_GROUP_BYTES: usize = 4 + 4 + 8 + 16 + 16 + 8 + 8 + 4;
 
-/// Position and location of an entry within a record's body.
+/// Describes one Raft entry in a log record: its term and index, and where its data is in the
+/// record's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) position: LogPosition,
@@ -34,7 +37,7 @@ pub(crate) struct EntryHeader {
     pub(crate) key_id: u32,
 }
 
-/// Summary of a group's log, as stored in a state record.
+/// Summary of one Raft group's log. Each log segment starts with such a summary for every group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupSummary {
     pub(crate) group: u32,
@@ -139,25 +142,29 @@ fn aad(key_id: u32, group: GroupId, position: LogPosition) -> [u8; 28] {
     aad
 }
 
-/// Appends the body of a truncate record: the new last position, if any.
+/// Appends to `out` the body of a record that truncates a Raft group's log. The body holds the
+/// position of the last remaining entry, or is empty if `last` is `None`.
 pub(crate) fn encode_truncate(out: &mut Vec<u8>, last: Option<LogPosition>) {
     if let Some(last) = last {
         encode_position(out, last);
     }
 }
 
-/// Reads the body of a truncate record.
+/// Decodes the body of a record that truncates a Raft group's log. Returns `None` if the body is
+/// malformed.
 pub(crate) fn decode_truncate(body: &[u8]) -> Option<Option<LogPosition>> {
     if body.is_empty() { Some(None) } else { decode_position(body).map(Some) }
 }
 
-/// Appends the body of a purge record.
+/// Appends the term and index of `position` to `out`. This is the whole body of a record that
+/// purges log entries.
 pub(crate) fn encode_position(out: &mut Vec<u8>, position: LogPosition) {
     out.extend_from_slice(&position.term.to_le_bytes());
     out.extend_from_slice(&position.index.to_le_bytes());
 }
 
-/// Reads the body of a purge record.
+/// Decodes a Raft term and index, such as the body of a record that purges log entries. Returns
+/// `None` if the length is wrong.
 pub(crate) fn decode_position(body: &[u8]) -> Option<LogPosition> {
     let body: &[u8; 16] = body.try_into().ok()?;
     Some(LogPosition { term: u64_at(body, 0), index: u64_at(body, 8) })
@@ -169,7 +176,8 @@ pub(crate) fn decode_head(body: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*body))
 }
 
-/// Appends the body of a state record.
+/// Appends to `out` the body of the record that starts each segment. The body holds the number of
+/// the log's first segment and a summary of each Raft group.
 pub(crate) fn encode_state(out: &mut Vec<u8>, first_segment: u64, groups: &[GroupSummary]) {
     let count = u32::try_from(groups.len()).expect("group ids are u32, so the count fits");
     out.extend_from_slice(&first_segment.to_le_bytes());

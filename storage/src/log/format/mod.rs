@@ -16,9 +16,11 @@ pub(super) const FORMAT_VERSION: u32 = 2;
 const FORMAT_VERSION_UNENCRYPTED: u32 = 1;
 /// Size of a segment header in bytes, a multiple of [`RECORD_ALIGNMENT`].
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
-/// Magic number at the start of every log record. It is XORed with the segment's random checksum
-/// seed, so that a payload cannot imitate the start of a record. Recovery searches for it to
-/// quickly find the next record after corrupt data.
+/// Magic number at the start of every log record. After corrupt data, recovery searches for this
+/// number to quickly find the next record.
+///
+/// On disk, the number is XORed with the segment's random checksum seed, so that a payload cannot
+/// imitate the start of a record.
 pub(super) const RECORD_MAGIC: u32 = 0x3152_4748;
 /// Size of a record header in bytes.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
@@ -32,13 +34,12 @@ pub(super) const LOG_GROUP: GroupId = GroupId(u32::MAX);
 pub(super) struct SegmentHeader {
     /// Format version of the segment.
     pub(super) version: u32,
-    /// Size in bytes that was preallocated for this segment file, or 0 if unknown. The file keeps
-    /// this size until the log starts the next segment.
+    /// Number of bytes that were preallocated for this segment file, or 0 if unknown. The file is
+    /// not truncated until the log starts the next segment.
     pub(super) allocated_bytes: u32,
     /// The segment's sequence number, which is also its file name.
     pub(super) sequence: u64,
-    /// Counter that increases each time the log is opened. This is its value at the time the
-    /// segment was created.
+    /// Number of times that the log had been opened when this segment was created.
     pub(super) epoch: u64,
     /// Random value mixed into each record checksum, so that a payload cannot be mistaken for a
     /// record.
@@ -96,7 +97,8 @@ impl SegmentHeader {
         let bytes = self.encode();
         match self.version {
             // Format version 1 computed the seed over the whole header, including the header's own
-            // CRC. The result is the same for every header, but old segments still need it.
+            // CRC. That gives the same seed for every header, but it is still required to read
+            // version 1 segments.
             FORMAT_VERSION_UNENCRYPTED => crc32c::crc32c(&bytes),
             _ => u32_at(&bytes, 60),
         }
@@ -121,7 +123,7 @@ pub(super) enum RecordKind {
     Relocated,
     /// The group's vote.
     Vote,
-    /// Removes all entries after an index.
+    /// Removes all of a Raft group's log entries after a given position.
     Truncate,
     /// Removes a Raft group's log entries up to and including a given position.
     Purge,
@@ -130,11 +132,11 @@ pub(super) enum RecordKind {
     /// A summary of the log state of all Raft groups, such as their votes and last entries. Each
     /// segment starts with this record.
     State,
-    /// Stores the sequence number of the log's first segment. Earlier segments are no longer part
-    /// of the log and can be deleted.
+    /// A record that names the log's first segment by its sequence number. All earlier segments are
+    /// no longer part of the log and can be deleted.
     Head,
-    /// An empty log record that only carries the `synced_offset` in its header. It shows recovery
-    /// that all earlier records were synced.
+    /// A log record without a body. Its only purpose is the `synced_offset` in its header, which
+    /// tells recovery that all earlier records were synced.
     SyncMark,
 }
 
@@ -178,7 +180,8 @@ pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     /// The group that owns the record, or [`LOG_GROUP`] for records about the log itself.
     pub(super) group: GroupId,
-    /// Per-group record counter. A gap identifies exactly which group lost a record.
+    /// The record's number within its Raft group. Each group numbers its records consecutively, so
+    /// a skipped number shows which group lost a record.
     pub(super) record_number: u64,
     /// Id of the storage key that encrypts the body, or 0 if unencrypted.
     pub(super) key_id: u32,
@@ -197,11 +200,12 @@ pub(super) struct Record<'a> {
     pub(super) crc: u32,
     /// The record's body, without header or padding.
     pub(super) body: &'a [u8],
-    /// Offset of the next record.
+    /// Byte offset in the read buffer at which the next log record starts.
     pub(super) next_offset: usize,
 }
 
-/// Encodes a segment's records, chaining each checksum to the previous record.
+/// Encodes the records of a log segment. Each record stores the checksum of the previous record, so
+/// the records form a chain.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrcChain {
     /// Initial value for every record checksum in the segment.
@@ -247,9 +251,11 @@ impl CrcChain {
     }
 }
 
-/// Decodes the log record at `offset` and verifies its own checksum. Does not check the previous
-/// record's checksum, which the record also stores. Returns `None` if no valid record starts at
-/// `offset`.
+/// Decodes the log record at `offset` and verifies the record's checksum. Returns `None` if no
+/// valid record starts at `offset`.
+///
+/// A record also stores the checksum of the previous record. This function does not check that
+/// value.
 pub(super) fn decode_record(bytes: &[u8], offset: usize, seed: u32) -> Option<Record<'_>> {
     let rest = bytes.get(offset..)?;
     if rest.len() < RECORD_HEADER_BYTES || u32_at(rest, 0) != RECORD_MAGIC ^ seed {

@@ -27,7 +27,8 @@ pub fn inspect_log(
     inspect_segments(&ReadOnlyDisk::default(), dir, expectations, keys)
 }
 
-/// A view of the file system that rejects all modifications.
+/// A read-only implementation of the log's file system interface. Every operation that would modify
+/// a file fails.
 #[derive(Default)]
 struct ReadOnlyDisk(Arc<FileCache>);
 

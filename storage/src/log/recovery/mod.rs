@@ -23,11 +23,12 @@ use replay::{RecordData, Replay};
 use scan::{ScanItem, scan};
 
 const SEGMENT_SUFFIX: &str = ".log";
-/// Size of each read and of the read-ahead during log recovery.
+/// Size in bytes of each file read during log recovery, and of the read-ahead.
 ///
-/// The state store opens at the same time and makes hundreds of small reads, one after another.
-/// Each of them waits for a log read to finish. At 500 MB/s, a 4 MiB read causes a wait of about 8
-/// ms, while reading a whole segment would cause 130 ms.
+/// The size is small so that recovery does not slow down the state store, which opens at the same
+/// time. The state store makes hundreds of small reads in sequence, and each one waits for the
+/// current log read. At 500 MB/s, that wait is about 8 ms for a 4 MiB read, but would be 130 ms for
+/// a whole segment.
 const READ_CHUNK_BYTES: usize = 4 << 20;
 /// Files with a higher sequence number are ignored, so that a stray file cannot exhaust the
 /// numbers.
@@ -50,8 +51,8 @@ pub(super) struct DirListing {
     pub(super) indexes: BTreeSet<u64>,
 }
 
-/// A valid log record that may not have been synced before the crash. Recovery copies it into the
-/// new segment to make it durable.
+/// A valid log record that recovery found, but that may not be synced to disk. Recovery copies the
+/// record into a new segment to make it durable.
 pub(super) struct UnconfirmedRecord {
     pub(super) header: RecordHeader,
     pub(super) body: Vec<u8>,
@@ -65,8 +66,8 @@ pub(super) struct Recovered {
     /// Segments that were loaded from their index files.
     pub(super) indexed: BTreeSet<u64>,
     pub(super) unconfirmed: Vec<UnconfirmedRecord>,
-    /// Synced length and last record checksum of the log's last segment. Recovery stores both in
-    /// the header of the new segment that it creates.
+    /// Two values that describe the log's last segment: its synced length, and the checksum of its
+    /// last synced record. Recovery stores both in the header of the new segment that it creates.
     pub(super) previous: (u64, u32),
     pub(super) last_sequence: u64,
     pub(super) epoch: u64,
@@ -139,8 +140,9 @@ pub(super) fn recover(
                 replay_sealed(opened, &bytes, successor.as_ref(), replay);
             }
             if let Some(next) = successor {
-                // Use the valid length from the next segment's header. The file may be longer,
-                // because a power loss can undo the truncation of its unused preallocated space.
+                // Take this segment's valid length from the next segment's header instead of the
+                // file size. The file may be longer, because a power loss can undo the truncation
+                // that removed the file's unused space.
                 segment.bytes = segment.bytes.min(next.previous_bytes);
             }
             if !is_consecutive {
@@ -185,9 +187,10 @@ impl OpenedSegment {
         Ok(OpenedSegment { sequence, segment, header })
     }
 
-    /// Replays this segment's records from its index file instead of reading the segment. The index
-    /// must match the length and checksum stored in the `next` segment's header. Otherwise, replays
-    /// nothing and returns `None`.
+    /// Replays this segment's records from its index file, which avoids reading the segment itself.
+    ///
+    /// The header of the `next` segment stores this segment's length and last checksum. If the
+    /// index file does not match these values, replays nothing and returns `None`.
     fn replay_from_index(
         &self,
         disk: &dyn Disk,
@@ -207,7 +210,8 @@ impl OpenedSegment {
         }
         // Ignore errors from the index file, because recovery can read the segment itself instead.
         let file = disk.open(&index_path(dir, self.sequence)).ok()?;
-        // A valid index is never larger than its segment.
+        // Ignore an index file that is larger than its log segment, because such a file cannot be
+        // valid.
         let len = file.len().ok().filter(|len| *len <= expected.bytes)?;
         bytes.resize(usize::try_from(len).ok()?, 0);
         file.read_at(bytes, 0).ok()?;
@@ -271,7 +275,8 @@ fn replay_sealed(
 /// Replays the log's last segment. Also collects the records that may not have been synced, so that
 /// recovery can write them again.
 ///
-/// If the file is truncated or a later segment is missing, all remaining data is treated as synced.
+/// If the segment file is truncated or a later segment is missing, assumes that the whole file was
+/// synced. Any invalid data in the file then counts as corruption.
 fn replay_last(
     dir: &Path,
     opened: &OpenedSegment,
@@ -313,8 +318,8 @@ fn replay_last(
 
 fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
     match item {
-        // Do not copy sync marks and state records into the new segment, because they are valid
-        // only for the segment in which they were written.
+        // Do not copy `SyncMark` and `State` records into the new segment, because they describe
+        // only the segment in which they were written.
         ScanItem::Record(_, record)
             if matches!(record.header.kind, RecordKind::SyncMark | RecordKind::State) =>
         {
@@ -324,7 +329,7 @@ fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
             Some(UnconfirmedRecord { header: record.header, body: record.body.to_vec() })
         }
         ScanItem::Gap(_) => {
-            unreachable!("the scan truncates the log at any gap past the synced offset")
+            unreachable!("the scan has already discarded invalid data beyond the synced offset")
         }
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct OpenedLog {
     pub(crate) indexed: BTreeSet<u64>,
     pub(crate) active: ActiveSegment,
     pub(crate) watermark: SyncWatermark,
-    /// Exclusive lock that keeps other processes out of the log directory.
+    /// Exclusive file lock that prevents other processes from using the log directory.
     pub(crate) lock: Arc<dyn DiskFile>,
 }
 
@@ -68,8 +68,8 @@ pub(crate) fn open(
     let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
     let recovered = recover(disk, dir, &listing, &mut replay)?;
-    // Sync all segments, because a killed process may have left data in the page cache that
-    // recovery has read but that is not durable.
+    // Sync all log segments. If the previous process was killed, recovery may have read data that
+    // is only in the page cache and not yet on disk.
     for (sequence, segment) in &recovered.segments {
         let path = segment_path(dir, *sequence);
         segment.file.sync_all().map_err(|source| io_error("fsync", &path, source))?;
@@ -77,8 +77,9 @@ pub(crate) fn open(
     disk.sync_dir(dir).map_err(|source| io_error("fsync", dir, source))?;
 
     config.expectations = load_expectations()?;
-    // The new segment starts with a summary of each group, which also stores whether the group is
-    // corrupt. Add every group that may still turn out to be corrupt, so that it has a summary.
+    // Add the Raft groups that are known only from checkpoints or from possibly unsynced records.
+    // The checks below may find such a group corrupt, and the new segment can store that fact only
+    // if it has a summary of the group.
     let expected = config.expectations.min_records.keys().copied();
     let unconfirmed = recovered.unconfirmed.iter().map(|record| record.header.group);
     expected.chain(unconfirmed).for_each(|group| replay.ensure_group(group));
@@ -113,8 +114,9 @@ pub(crate) fn open(
     }
     let (header, bytes, _) = plan.encode(&summaries);
     let active = create_segment(disk, config, &header, &bytes)?;
-    // Durably replace the watermark file, which records how far the log is synced. Otherwise a
-    // power loss could restore an old watermark that refers to missing segments.
+    // Replace and sync the watermark file, which records how far the log is synced. Without the
+    // sync, a power loss could bring back the old watermark, which may refer to segments that are
+    // missing.
     let watermark = SyncWatermark::create(disk, dir, active.synced_offset())?;
     let report = report(&replayed, &recovered, sequences.len(), active.epoch);
     let mut segments: BTreeMap<u64, Segment> = recovered.segments.into_iter().collect();
@@ -167,8 +169,9 @@ struct NewSegment<'a> {
 }
 
 impl NewSegment<'_> {
-    /// Encodes the start of a new log segment. Returns its header, its initial bytes, and the
-    /// offsets of the possibly unsynced records that recovery copied into it.
+    /// Encodes the start of a new log segment, including the records that recovery copies because
+    /// they may not be synced. Returns the segment header, the encoded bytes, and the offset of
+    /// each copied record.
     fn encode(&self, summaries: &[GroupSummary]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
         let mut header = SegmentHeader {
             version: FORMAT_VERSION,
@@ -180,9 +183,9 @@ impl NewSegment<'_> {
             previous_crc: self.previous.1,
             initial_bytes: 0,
         };
-        // Encode the records twice. The header must store their total length, which the first pass
-        // measures. The record checksums depend on the final header, so the second pass computes
-        // them.
+        // Encode the records twice, because the segment header and the records depend on each
+        // other. The first pass measures the total length, which the header stores. The second pass
+        // computes the record checksums, which depend on the final header.
         let (bytes, _) = self.encode_records(&header, summaries);
         let bytes = u32::try_from(bytes.len()).expect("a state record is far smaller than 4 GiB");
         header.initial_bytes = bytes;
@@ -274,8 +277,8 @@ pub(crate) fn inspect_segments(
     Ok(report(&replayed, &recovered, sequences.len(), recovered.epoch))
 }
 
-/// Reports corruption if segment files are missing at the start of the log. The log's records store
-/// which segment must be the first.
+/// Reports corruption if the log's oldest segment files are missing. The expected first segment is
+/// known from the replayed log records.
 fn check_missing_first_segments(sequences: &[u64], replay: &mut Replay) {
     let expected_first = replay.first_segment;
     if sequences.first().is_some_and(|first| *first > expected_first && expected_first > 0) {

@@ -1,12 +1,12 @@
 //! Rebuilds each Raft group's state from log records, and detects which groups lost records. Replay
 //! does no I/O.
 //!
-//! Each group numbers its records consecutively, so a lost record leaves a gap. The gap becomes
-//! visible at the group's next record, or in the summary of all groups at the start of the next
-//! segment.
+//! Each group numbers its records consecutively, so a skipped number reveals a lost record. Replay
+//! notices the skipped number at the group's next record, or in the summary of all groups at the
+//! start of the next segment.
 //!
-//! If the last segment is corrupt, there may be no such later record. A group without a record
-//! after the corruption may have lost data, so it is marked corrupt too.
+//! If the last segment is corrupt, a group may have no later record that would reveal a loss. Every
+//! group without a record after the corrupt data is therefore marked corrupt too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,82 +32,87 @@ use crate::{
     },
 };
 
-const REASON_MISSING_RECORDS: &str = "records of this group are missing";
+const REASON_MISSING_RECORDS: &str = "log records of this Raft group are missing";
 const REASON_PREVIOUSLY_CORRUPT: &str =
     "this group's log was already found to be corrupt before this startup";
 const REASON_MISSING_ENTRIES: &str = "log entries are missing";
 const REASON_BEHIND_CHECKPOINT: &str =
-    "the log has fewer records than the last checkpoint requires";
-const REASON_UNREADABLE_TAIL: &str = "the log is unreadable after this group's last known record";
+    "the Raft log has fewer records than it had at the last checkpoint, so records were lost";
+const REASON_UNREADABLE_TAIL: &str = "the log is unreadable after this Raft group's last \
+     known record, so the group may have lost later records";
 const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
 const REASON_MALFORMED_BODY: &str = "a record's body is invalid for its type";
 
-/// A record's segment sequence number and offset. Locations sort in log order.
+/// Location of a log record: the sequence number of its segment, and its byte offset in that
+/// segment. An earlier record has a smaller location.
 pub(crate) type RecordLocation = (u64, u64);
 
 /// A record's contents, read from either a segment or a segment index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RecordData<'a> {
-    /// The full record body from a segment.
+    /// The complete body of a log record, as read from a segment file.
     Body(&'a [u8]),
-    /// The record's data from a segment index, which omits entry payloads.
+    /// The body of a log record without the payloads of its Raft entries, as read from a segment's
+    /// index file.
     Indexed(&'a [u8]),
 }
 
-/// State of all groups after the records replayed so far.
+/// The log state of all Raft groups, rebuilt from the log records that recovery has replayed so
+/// far.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     corruptions: Vec<(RecordLocation, Corruption)>,
-    /// Sequence number of the log's first segment, according to the most recent replayed record
-    /// that stores this number.
+    /// Sequence number of the segment with which the log should start. Replay updates this value
+    /// whenever a log record names the first segment.
     pub(crate) first_segment: u64,
     records: u64,
     groups: BTreeMap<GroupId, ReplayGroup>,
     usage: SegmentUsage,
     dir: PathBuf,
-    /// Whether a state record (the summary of all groups at the start of a segment) has been
-    /// replayed. The first such record defines which groups exist.
+    /// Whether replay has seen a state record yet. A state record is the summary of all Raft groups
+    /// at the start of a segment. The first state record tells replay which groups exist.
     has_state_record: bool,
 }
 
 #[derive(Debug, Default)]
 struct ReplayGroup {
     written: WrittenGroup,
-    /// Log indexes of entries whose original segment has been deleted. Compaction copied these
-    /// entries first, so replay must find them in later records.
+    /// Log indexes of the entries that replay still has to find. Their original segment was deleted
+    /// after compaction copied them, so the copies must be in later log records.
     pending_relocations: Range<u64>,
     relocated: BTreeMap<u64, EntryLocation>,
     last_record: RecordLocation,
 }
 
-/// Result of replaying the whole log.
+/// Result of replaying all Raft log records at startup.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayOutput {
     /// The recovered state of each group.
     pub(crate) groups: BTreeMap<GroupId, WrittenGroup>,
-    /// Live bytes per segment.
+    /// Number of bytes in each log segment that belong to entries that are still needed.
     pub(crate) usage: SegmentUsage,
     /// All corrupt locations found.
     pub(crate) corruptions: Vec<Corruption>,
-    /// Number of groups with live entries whose storage key is missing.
+    /// Number of Raft groups that have log entries that cannot be decrypted because a storage key
+    /// is missing.
     pub(crate) missing_keys: usize,
     /// Number of records replayed.
     pub(crate) records: u64,
 }
 
 impl Replay {
-    /// Creates an empty replay state for the log in `dir`.
+    /// Creates the state for replaying the Raft log in `dir`, before any record has been read.
     pub(crate) fn new(dir: &Path) -> Replay {
         Replay { dir: dir.to_owned(), ..Replay::default() }
     }
 
-    /// Records corruption at `location`.
+    /// Adds `location` and `reason` to the list of corrupt places that were found in the log.
     pub(crate) fn report_corruption(&mut self, location: RecordLocation, reason: &'static str) {
         let corruption = self.corruption_at(location, reason);
         self.corruptions.push((location, corruption));
     }
 
-    /// Applies the record that starts at `location`.
+    /// Updates the replayed state of the Raft groups with the log record that starts at `location`.
     pub(crate) fn apply_record(
         &mut self,
         location: RecordLocation,
@@ -149,7 +154,8 @@ impl Replay {
         summaries.collect()
     }
 
-    /// Finishes the replay, and marks groups with missing records, entries or keys as corrupt.
+    /// Finishes replaying the log. Marks a Raft group as corrupt if any of its log records, entries
+    /// or storage keys are missing.
     pub(crate) fn finish(mut self, expectations: &LogExpectations, keys: &KeyView) -> ReplayOutput {
         let mut usage = std::mem::take(&mut self.usage);
         let (mut groups, mut missing_keys) = (BTreeMap::new(), Vec::new());
@@ -203,8 +209,8 @@ impl Replay {
         ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
     }
 
-    /// Adds `group` with an empty log if replay has not seen it yet. This is for groups that the
-    /// node's other files or later log records refer to.
+    /// Adds `group` with an empty log, unless replay already knows the group. Call this for a group
+    /// that must exist because a checkpoint or a later log record refers to it.
     pub(crate) fn ensure_group(&mut self, group: GroupId) {
         if group != LOG_GROUP {
             self.groups.entry(group).or_default();
@@ -219,8 +225,9 @@ impl Replay {
         let missing = self.corruption_at(location, REASON_MISSING_RECORDS);
         let listed: BTreeSet<GroupId> = summaries.iter().map(GroupSummary::id).collect();
         for (_, group) in self.groups.iter_mut().filter(|(id, _)| !listed.contains(id)) {
-            // This group is missing from the segment's summary of all groups, but replay saw no
-            // record that deletes it. Records must have been lost.
+            // Mark the Raft group as corrupt, because it must have lost records. The group is
+            // missing from this segment's summary of all groups, although no earlier record deleted
+            // the group.
             group.mark_corrupt(missing.clone(), &mut self.usage);
             group.last_record = location;
         }
@@ -279,15 +286,16 @@ impl Replay {
 }
 
 impl<'a> RecordData<'a> {
-    /// Returns the body of a log record. Use this only for record types without Raft entries,
-    /// because segment index files omit entry payloads.
+    /// Returns the body of a log record. Do not use this for records that contain Raft entries,
+    /// because their body is incomplete if it came from a segment's index file.
     fn body(self) -> &'a [u8] {
         match self {
             RecordData::Body(body) | RecordData::Indexed(body) => body,
         }
     }
 
-    /// Decodes the record's entry headers. `key_id` is the key id in the record's header.
+    /// Decodes the headers of the Raft entries in this log record. `key_id` is the id of the
+    /// storage key that encrypts the record.
     fn entries(self, key_id: u32) -> Option<Vec<EntryHeader>> {
         match self {
             RecordData::Body(body) => body::decode_entry_headers(body),
@@ -303,8 +311,9 @@ impl ReplayGroup {
         self.pending_relocations = 0..0;
     }
 
-    /// Copies the group's vote, record number, and purged and last positions from `summary`. The
-    /// disk locations of entries are unchanged, because a summary does not contain them.
+    /// Copies the Raft group's state from `summary`: the vote, the record number, the last purged
+    /// entry and the last entry. Leaves the disk locations of entries unchanged, because a summary
+    /// does not contain them.
     fn apply_summary(&mut self, summary: &GroupSummary) {
         self.written.record_number = summary.record_number;
         self.written.vote = summary.vote.clone();
@@ -364,8 +373,9 @@ impl ReplayGroup {
             Some(last) => last.index.checked_add(1) == Some(index),
             None => index <= 1,
         };
-        // Also check that the new entry follows the entries replayed so far. `last` is not enough,
-        // because a group summary in the log may have overwritten it.
+        // Also check that the new entry directly follows the entries replayed so far. Comparing
+        // with `self.written.last` is not enough, because replay also sets that field from the
+        // summary at the start of each segment.
         let is_adjacent = self.written.end_index().is_none_or(|end| end == index);
         let is_contiguous = self.written.corruption.is_some() || (is_next && is_adjacent);
         is_contiguous.then(|| self.written.append(index, location, usage))
@@ -380,8 +390,8 @@ impl ReplayGroup {
         }
     }
 
-    /// Adds the entries that compaction copied from deleted segments to the front of the group's
-    /// log. Returns `false` if the log still has missing entries.
+    /// Completes the Raft group's log with its oldest entries, which compaction had copied out of
+    /// segments that are now deleted. Returns `false` if the log still has missing entries.
     fn merge_relocated(&mut self, usage: &mut SegmentUsage) -> bool {
         if self.written.corruption.is_some() {
             return true;

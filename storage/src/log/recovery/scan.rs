@@ -27,13 +27,13 @@ pub(crate) enum ScanItem<'a> {
 /// Result of scanning one segment.
 #[derive(Debug)]
 pub(crate) struct SegmentScan<'a> {
-    /// The records and gaps in file order.
+    /// The valid records and the corrupt regions of the log segment, in file order.
     pub(crate) items: Vec<ScanItem<'a>>,
-    /// Byte offset in the segment just past the last record that the scan kept.
+    /// Byte offset in the log segment at which the valid records end.
     pub(crate) end: usize,
-    /// State of the chained record checksums after the last record that the scan kept.
+    /// The checksum seed of the log segment, and the checksum of its last valid record.
     pub(crate) chain: CrcChain,
-    /// Offset up to which the segment is known to have been synced.
+    /// Byte offset up to which the log segment is known to be synced to disk.
     pub(crate) durable: usize,
     /// Checksum of the last log record that lies completely within the synced part of the segment.
     pub(crate) durable_crc: u32,
@@ -89,8 +89,8 @@ pub(crate) fn scan<'a>(
 }
 
 impl SegmentScan<'_> {
-    /// Discards everything from the first gap past the synced offset, because such a gap is a torn
-    /// write.
+    /// Discards an incomplete write at the end of the log segment. Invalid data beyond the synced
+    /// offset can only come from such a write, so this drops that data and everything after it.
     fn truncate_torn_write(&mut self) {
         let durable = self.durable;
         let first_torn = self
@@ -99,7 +99,7 @@ impl SegmentScan<'_> {
             .position(|item| matches!(item, ScanItem::Gap(offset) if *offset >= durable));
         if let Some(index) = first_torn {
             let ScanItem::Gap(offset) = self.items[index] else {
-                unreachable!("the search above matched a gap")
+                unreachable!("the search above found a `ScanItem::Gap` at this index")
             };
             self.items.truncate(index);
             self.end = offset;
@@ -108,8 +108,9 @@ impl SegmentScan<'_> {
         }
     }
 
-    /// Rounds the segment's synced offset down to the start of a record. A sync always covers whole
-    /// records, so an offset in the middle of a record must be wrong.
+    /// If the segment's synced offset is in the middle of a record, moves the offset back to the
+    /// start of that record. Such an offset must be wrong, because a sync always covers whole
+    /// records.
     fn align_durable_to_record(&mut self) {
         let durable = self.durable;
         let straddling = self.items.iter().rev().find_map(|item| match item {
@@ -123,7 +124,7 @@ impl SegmentScan<'_> {
         self.durable = straddling.unwrap_or(durable);
     }
 
-    /// Returns the checksum of the last record that ends at or before `limit`.
+    /// Returns the checksum of the last log record that ends at or before the byte offset `limit`.
     fn crc_at(&self, limit: usize) -> u32 {
         let crc = self.items.iter().rev().find_map(|item| match item {
             ScanItem::Record(_, record) if record.next_offset <= limit => Some(record.crc),
@@ -140,8 +141,8 @@ fn find_next_record(bytes: &[u8], offsets: Range<usize>, seed: u32) -> Option<(u
         .find_map(|offset| decode_record(bytes, offset, seed).map(|record| (offset, record)))
 }
 
-/// Returns the length of `bytes` without trailing zeros. Most of a segment may be zeros, so this
-/// compares whole blocks.
+/// Returns the length of `bytes` without trailing zeros. For speed, this compares whole blocks
+/// first, because most of a log segment may be zeros.
 fn used_len(bytes: &[u8]) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let blocks = bytes.rchunks(ZEROS.len());

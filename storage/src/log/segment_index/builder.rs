@@ -22,7 +22,8 @@ use crate::{
     },
 };
 
-/// Tracks which segments are indexed and which index is being built.
+/// Builds the index files of finished log segments, one at a time, and tracks which segments
+/// already have an index file.
 pub(crate) struct IndexBuilder {
     disk: Arc<dyn Disk>,
     indexed: BTreeSet<u64>,
@@ -36,16 +37,17 @@ pub(crate) struct IndexBuilder {
 struct SegmentCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
-    /// Valid length of the segment in bytes.
+    /// Byte offset at which the valid data of this log segment ends.
     limit: u64,
     offset: u64,
-    /// The running record checksum and the encoder of the index file. `None` until the segment
-    /// header has been read.
+    /// The checksum of the last log record read, and the encoder that builds the index file. `None`
+    /// until the segment header has been read.
     encoder: Option<(CrcChain, IndexEncoder)>,
 }
 
 impl IndexBuilder {
-    /// Creates an idle builder. `indexed` lists the segments that already have an index.
+    /// Creates a builder for segment index files. `indexed` lists the log segments that already
+    /// have an index file.
     pub(crate) fn new(disk: Arc<dyn Disk>, indexed: BTreeSet<u64>) -> IndexBuilder {
         IndexBuilder { disk, indexed, skipped: BTreeSet::new(), current: None }
     }
@@ -61,8 +63,9 @@ impl IndexBuilder {
             }
         };
         let Some(mut cursor) = cursor else { return Ok(0) };
-        // Put the segment on the skip list before indexing it, and remove it again on success. A
-        // segment whose indexing fails is then not retried.
+        // Add the segment to `skipped` now, and remove it again only if this step succeeds. If
+        // building the segment's index file fails, the segment therefore stays in `skipped` and is
+        // not tried again.
         self.skipped.insert(cursor.sequence);
         let bytes_read = cursor.read(shared, max_bytes)?;
         if cursor.offset < cursor.limit {
@@ -137,8 +140,8 @@ impl IndexBuilder {
 }
 
 impl SegmentCursor {
-    /// Indexes the next part of the segment and returns the number of bytes read. Abandons the
-    /// index if the segment is corrupt.
+    /// Reads the next part of the log segment and adds its records to the index file. Returns the
+    /// number of bytes read. If the segment is corrupt, stops building the index file.
     fn read(&mut self, shared: &Shared, max_bytes: usize) -> Result<u64, Error> {
         let mut read = 0;
         let mut read_len = max_bytes.max(SEGMENT_HEADER_BYTES + RECORD_HEADER_BYTES);
@@ -177,8 +180,8 @@ impl SegmentCursor {
         }
     }
 
-    /// Indexes the complete records in `bytes`, which start at `self.offset`. Returns the number of
-    /// bytes consumed.
+    /// Adds the complete log records in `bytes` to the index file. `bytes` was read from the
+    /// segment at `self.offset`. Returns the number of bytes consumed.
     fn parse(&mut self, bytes: &[u8]) -> usize {
         let mut offset = 0;
         if self.offset == 0 {

@@ -1,11 +1,11 @@
-//! Segment indexes: small files that let startup skip reading sealed segments.
+//! Segment indexes: small files that let startup skip reading finished log segments.
 //!
-//! An index holds a segment's records without the entry payloads. The format is described in
-//! `docs/reference/log-format.md`.
+//! An index holds a segment's records without the payloads of the Raft entries. The format is
+//! described in `docs/reference/log-format.md`.
 //!
-//! An index is built only after the whole segment has been verified. It is redundant and therefore
-//! not synced. If it is missing, corrupt or belongs to another segment, startup reads the segment
-//! instead.
+//! An index is built only after the whole segment has been verified. The index is not synced,
+//! because the segment has the same information. If an index is missing, corrupt or belongs to
+//! another segment, startup reads the segment instead.
 
 pub(crate) mod builder;
 
@@ -25,7 +25,8 @@ const MAGIC: [u8; 8] = *b"HGOUTLIN";
 const VERSION: u32 = 1;
 /// Size of the index file header in bytes.
 const HEADER_BYTES: usize = 40;
-/// Size of the fixed fields before each indexed record's data.
+/// Size in bytes of the fixed-length fields that precede each log record's data in a segment index
+/// file.
 const RECORD_PREFIX_BYTES: usize = 28;
 /// Size in bytes of the two fields that precede a record's entries in an index file: the first log
 /// index and the entry count.
@@ -38,7 +39,7 @@ const CHECKSUM_BYTES: usize = 4;
 
 pub(super) const INDEX_SUFFIX: &str = ".outline";
 
-/// Returns the path of a segment's index file.
+/// Returns the path of the index file for the log segment with the number `sequence`.
 pub(super) fn index_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}{INDEX_SUFFIX}"))
 }
@@ -48,7 +49,8 @@ pub(super) fn index_path(dir: &Path, sequence: u64) -> PathBuf {
 pub(super) struct SegmentFingerprint {
     /// Sequence number of the segment.
     pub(super) sequence: u64,
-    /// The segment's checksum seed, which depends on its random salt.
+    /// The initial value of the record checksums in this log segment. It is derived from a random
+    /// value, so it differs between segments.
     pub(super) seed: u32,
     /// Valid length of the segment in bytes.
     pub(super) bytes: u64,
@@ -71,7 +73,8 @@ impl IndexEncoder {
         IndexEncoder { out, sequence: header.sequence, seed: header.seed(), record_count: 0 }
     }
 
-    /// Adds the record at `offset` to the index. Returns `None` if an entries record is malformed.
+    /// Adds a log record to the segment's index file. `offset` is the record's position in the
+    /// segment. Returns `None` if the record contains malformed Raft entries.
     pub(super) fn record(&mut self, offset: u32, record: &Record<'_>) -> Option<()> {
         let header = &record.header;
         let out = &mut self.out;
@@ -95,8 +98,8 @@ impl IndexEncoder {
         Some(())
     }
 
-    /// Returns the encoded index for a segment of valid length `bytes` whose last record has
-    /// checksum `last_crc`.
+    /// Completes the index file and returns its contents. `bytes` is the valid length of the log
+    /// segment, and `last_crc` is the checksum of the segment's last record.
     pub(super) fn finish(mut self, bytes: u64, last_crc: u32) -> Vec<u8> {
         let out = &mut self.out;
         out[..8].copy_from_slice(&MAGIC);
@@ -112,8 +115,9 @@ impl IndexEncoder {
     }
 }
 
-/// Encodes a record's entries without their payloads. Returns `None` if the body is malformed or an
-/// entry uses a key other than `key_id`.
+/// Encodes the Raft entries of a log record for an index file, leaving out their payloads. Returns
+/// `None` if `record_body` is malformed, or if an entry is not encrypted with the storage key
+/// `key_id`.
 fn encode_entries(out: &mut Vec<u8>, record_body: &[u8], key_id: u32) -> Option<()> {
     let entries = body::decode_entry_headers(record_body)?;
     out.extend_from_slice(&record_body[..ENTRIES_PREFIX_BYTES]);
@@ -147,7 +151,8 @@ pub(super) struct IndexRecord<'a> {
 }
 
 impl IndexRecord<'_> {
-    /// Returns the record's size in the segment, or `None` if the indexed data is malformed.
+    /// Returns the size in bytes of the original record in the log segment. Returns `None` if the
+    /// record's data in the index file is malformed.
     fn bytes(&self) -> Option<u64> {
         let body = match self.header.kind {
             RecordKind::Entries | RecordKind::Relocated => {
@@ -162,8 +167,8 @@ impl IndexRecord<'_> {
 }
 
 impl SegmentIndex<'_> {
-    /// Verifies and decodes an index. Returns `None` if it is corrupt, has another version, or
-    /// describes records past the end of its segment.
+    /// Verifies and decodes the index file of a log segment. Returns `None` if the file is corrupt,
+    /// has an unsupported format version, or lists records beyond the end of the segment.
     pub(super) fn decode(bytes: &[u8]) -> Option<SegmentIndex<'_>> {
         let end = bytes.len().checked_sub(CHECKSUM_BYTES).filter(|end| *end >= HEADER_BYTES)?;
         let (content, crc) = bytes.split_at(end);
@@ -216,16 +221,17 @@ fn split_record(bytes: &[u8]) -> Option<(IndexRecord<'_>, &[u8])> {
     Some((IndexRecord { offset: u64::from(u32_at(prefix, 0)), header, data }, rest))
 }
 
-/// Splits the data that an index file stores for a record with Raft entries. Returns the log index
-/// of the first entry, and the encoded terms and payload lengths.
+/// Splits the data of one log record from an index file into two parts. The first is the log index
+/// of the record's first Raft entry. The second is the encoded list of each entry's term and
+/// payload length.
 fn split_entries(data: &[u8]) -> Option<(u64, &[u8])> {
     let (prefix, list) = data.split_at_checked(ENTRIES_PREFIX_BYTES)?;
     let count = usize::try_from(u32_at(prefix, 8)).ok()?;
     (list.len() == count.checked_mul(ENTRY_BYTES)?).then_some((u64_at(prefix, 0), list))
 }
 
-/// Decodes entry headers from an indexed record with key `key_id`. Returns `None` if the data is
-/// malformed.
+/// Decodes the headers of the Raft entries from one record of an index file. `key_id` is the id of
+/// the storage key that encrypts these entries. Returns `None` if `data` is malformed.
 pub(super) fn decode_entry_headers(data: &[u8], key_id: u32) -> Option<Vec<EntryHeader>> {
     let (first_index, list) = split_entries(data)?;
     let mut offset = ENTRIES_HEADER_BYTES;

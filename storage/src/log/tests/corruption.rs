@@ -133,8 +133,9 @@ fn bit_flips_are_reported_or_harmless() {
     let durable_lengths = durable_lengths(&files);
     let (mut flips, mut isolated) = (0, 0);
     for (path, bytes) in &files {
-        // Flip a bit in every 13th byte. Records are aligned to 8 bytes and 13 is coprime with 8,
-        // so the flips reach every field of the record header.
+        // Flip a bit in every 13th byte of the file. Records are aligned to 8 bytes, so a step of
+        // 13 hits a different position in each record. Over many records, this covers every header
+        // field.
         for offset in (0..bytes.len()).step_by(13) {
             let mut files = files.clone();
             files.get_mut(path).expect("the file should exist")[offset] ^= 1 << (offset % 8);
@@ -180,8 +181,9 @@ fn corruption_is_attributed_to_group_that_lost_records() {
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 2);
 }
 
-/// Checks that a scrub marks only the group that lost records as corrupt, even in the last segment.
-/// A running log knows each group's latest record, while recovery at startup would not.
+/// Checks that a scrub of the last segment marks only the Raft group that lost records as corrupt.
+/// The scrub can be this precise because the running log knows each group's latest record. Recovery
+/// at startup does not have this information.
 #[test]
 fn corruption_found_by_scrub_affects_only_owning_group() {
     let disk = SimDisk::new(1);
@@ -457,8 +459,8 @@ fn random_corruption_never_yields_unwritten_entries() {
                 assert!(actual.payload.starts_with(&original.payload), "seed {seed}: {actual:?}");
             }
         }
-        // Reopen the log. It must report the same groups as corrupt, and the state of all other
-        // groups must be unchanged.
+        // Reopen the log. Check that the same Raft groups are reported as corrupt as at the first
+        // open, and that all other groups are unchanged.
         let states: Vec<_> =
             log.groups().into_iter().map(|group| (group, log.group(group))).collect();
         drop(log);
@@ -579,9 +581,9 @@ fn random_records_with_valid_checksums_do_not_panic() {
             }
         }
         drop(log);
-        // Groups that were corrupt at the first open must still be corrupt at the second. More
-        // groups may be corrupt now, because the new segment can reveal invalid lengths in the
-        // previous one.
+        // Open the log again, and check that all corrupt groups are still reported as corrupt. The
+        // second open may report additional groups, because the segment that the first open added
+        // can reveal invalid lengths in the previous segment.
         let (_, second_report) = open(&disk).expect("reopening should succeed");
         let still_corrupt = report
             .corrupt_groups
@@ -627,8 +629,9 @@ fn record_from_different_history_breaks_checksum_chain() {
     let second = 64 + 48..64 + 96;
     let mut mixed = current.clone();
     mixed[second.clone()].copy_from_slice(&other[second]);
-    // `mixed` has one record from the other segment. Each record is valid on its own, so only the
-    // chained checksums can reveal the replacement.
+    // Check that the scan detects the record in `mixed` that was copied from the other segment.
+    // That record is valid on its own, but the next record stores a different checksum for its
+    // predecessor.
     let scanned = scan(&mixed, &header, mixed.len());
     assert_eq!(
         scanned.end,

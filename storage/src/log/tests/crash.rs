@@ -99,8 +99,8 @@ fn apply_step(
     result_rx
 }
 
-/// Runs random operations until the disk fails or all are done. Returns every state that recovery
-/// may validly produce.
+/// Runs random log operations until all are done or the simulated disk fails. Returns all states
+/// that the log may correctly have after recovery.
 fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model> {
     let mut states = vec![start.clone()];
     let mut pending: PendingWrites = Vec::new();
@@ -226,8 +226,8 @@ fn io_failures_lose_no_acknowledged_writes() {
             possible = run_workload(&log, &start, &mut rng);
             drop(log);
             disk.clear_faults();
-            // In half of the runs, reopen the log and then simulate a power loss. The power loss
-            // drops data that the I/O failure left unsynced.
+            // In half of the runs, reopen the log and then simulate a power loss. This checks that
+            // reopening has synced the data that the I/O failure left unsynced.
             if rng.below(2) == 0 {
                 let (log, _) = open(&disk).expect("disk faults were cleared");
                 possible = vec![assert_state_is_possible(&log, &possible, &context)];
@@ -281,8 +281,9 @@ fn lost_tail_is_never_mistaken_for_torn_write() {
         let states = run_workload(&log, &Model::new(), &mut rng);
         let model = states.last().expect("there is at least one possible state");
         for vote in ["1", "2"] {
-            // Make two extra writes, so that the watermark file shows the whole workload as synced.
-            // The file is only guaranteed to cover a write once the next write has completed.
+            // Make two extra writes, so that the watermark file shows all earlier writes as synced.
+            // Two are needed, because the log records a write in that file only after acknowledging
+            // the write.
             let vote = Bytes::from_static(vote.as_bytes());
             write_and_wait(&log, |log, done| log.save_vote(spare_group, vote, done))
                 .expect("the write should succeed");

@@ -128,8 +128,9 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
     config.keys = Keyring::unencrypted();
     let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config).map(|_| ());
     assert!(matches!(rejected, Err(Error::KeysMissing { .. })), "{rejected:?}");
-    // Check that the log opens with its original key. Use a copy of the disk, because compaction
-    // could re-encrypt the entries with a newer key and break the next check.
+    // Check that the log opens if its original storage key is available. Open a copy of the disk,
+    // because compaction could re-encrypt the entries, and the check below needs them to use the
+    // original key.
     let copy = SimDisk::with_files(&disk.contents(), 1);
     assert!(open(&copy, &key_disk).1.corrupt_groups.is_empty());
 

@@ -76,8 +76,9 @@ fn tail_left_by_failed_sync_is_rewritten_on_open() {
     disk.fail_next_sync();
     append(&log, 2).expect_err("the sync should fail");
     drop(log);
-    // After the failed sync, entry 2 is only in the page cache, and no later sync of that file
-    // would write it. Opening the log must write the entry again so that it survives a power loss.
+    // Because the sync failed, log entry 2 is only in the page cache, and later syncs of the same
+    // file would not write it to disk. Check that opening the log writes the entry again, so that
+    // it survives a power loss.
     let log = open_intact(&disk);
     let contents = read_group(&log, A).expect("the read should succeed");
     assert_eq!(contents.entries.len(), 2);

@@ -225,8 +225,8 @@ fn random_index_with_valid_checksum_does_not_panic() {
         let disk = SimDisk::with_files(&files, seed);
         let (log, report) = match open(&disk) {
             Ok(opened) => opened,
-            // This error is acceptable, because the random changes can make the index file name a
-            // storage key that does not exist.
+            // Accept a missing key as an outcome, because the random changes may have replaced a
+            // key id in the index file with an id that does not exist.
             Err(Error::KeysMissing { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
@@ -239,8 +239,8 @@ fn random_index_with_valid_checksum_does_not_panic() {
                 matches!(read, Ok(_) | Err(Error::Corruption { .. } | Error::Purged { .. }));
             assert!(is_expected, "seed {seed}: {read:?}");
         }
-        // Check that appends still work. Use a new group whose id cannot result from the few
-        // changed bytes in the index file.
+        // Check that the log still accepts appends. Use a new Raft group, with an id that the few
+        // random changes to the index file cannot have produced.
         append(&log, GroupId(0x7777_7777), 0, 200, 90);
     }
     assert!(used > 100, "only {used} mutated indexes were accepted");
@@ -405,8 +405,8 @@ fn index_write_failure_is_reported_and_not_retried() {
     fill(&log);
     let mut failed = 0;
     loop {
-        // Use a step size that reads a whole segment at once. The injected disk failure then occurs
-        // while the index file is written.
+        // Let each call read a whole log segment, so that the injected disk failure happens while
+        // the index file is written and not while the segment is read.
         let read = log.build_indexes(MIN_SEGMENT_BYTES as usize * 2);
         match read {
             Ok(0) => break,

@@ -85,8 +85,8 @@ pub(crate) fn keys(disk: &MemoryKeyDisk, fill: u8) -> Keyring {
     keyring.expect("an in-memory disk should accept writes")
 }
 
-/// Returns an encrypted log configuration with small limits, so that little data causes segment
-/// rolls and cache eviction.
+/// Returns the configuration of an encrypted log with small size limits. A little data is then
+/// enough to start new segments and to evict cached entries.
 pub(crate) fn config(dir: &Path) -> SegmentLogConfig {
     let mut config = SegmentLogConfig::new(dir, 0x5eed);
     config.keys = KEYS.with(Keyring::clone);
@@ -128,7 +128,8 @@ pub(crate) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupCont
     let mut entries: Vec<LogEntry> = Vec::new();
     let mut next = first;
     if state.purged.is_none() && block_on(log.read(group, 0..1, 1))?.is_empty() {
-        // Nothing was purged and there is no entry at index 0, so start reading at index 1.
+        // The Raft group's log may start at index 0 or 1. There is no entry at index 0, so start
+        // reading at index 1.
         next = 1;
     }
     loop {

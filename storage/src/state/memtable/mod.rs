@@ -21,8 +21,9 @@ pub(super) struct RowKey {
     /// The key's first 8 bytes as an integer, padded with zeros. Most key comparisons need only
     /// this integer, so they do not have to read a long key from the heap.
     prefix: u64,
-    /// The full row key. Keys of up to 40 bytes, a multiple of the word size, need no heap
-    /// allocation. All message keys fit, while most keys of other application data are longer.
+    /// The full row key. A key of up to 40 bytes is stored without a heap allocation. This size is
+    /// a multiple of the word size and fits the keys of all stored messages. Most keys of other
+    /// application data are longer.
     bytes: SmallVec<[u8; 40]>,
 }
 
@@ -115,7 +116,7 @@ impl Memtable {
         self.changes.get(&RowKey::new(key))
     }
 
-    /// Returns the changes with `from <= key < to`.
+    /// Returns this memtable's row changes for the keys with `from <= key < to`.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, MemtableEntry> {
         self.changes.range(RowKey::new(from)..RowKey::new(to))
     }
@@ -141,8 +142,9 @@ impl Memtable {
                 self.bytes = self.bytes - old_bytes + value_bytes;
             }
             Entry::Vacant(row) => {
-                // If the older, frozen memtable deletes this key, treat the row as new. That
-                // deletion reaches the store before this memtable does.
+                // Treat the row as new if the older, read-only memtable deletes this key. That
+                // memtable is written to the store first, so the store will not have the row when
+                // this change is written.
                 let absent = matches!(frozen_change, Some(MemtableEntry::Delete));
                 row.insert(if absent {
                     MemtableEntry::New(value)

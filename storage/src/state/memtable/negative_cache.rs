@@ -11,14 +11,16 @@ use parking_lot::Mutex;
 
 use crate::state::keys::StoreKeyRange;
 
-/// Maximum number of empty key ranges cached per Raft group. A full cache uses about 100 KiB. It
-/// has room for two ranges for each of about 200 frequently used entities, such as accounts.
+/// Maximum number of empty key ranges that are cached per Raft group. A full cache uses about 100
+/// KiB. This is enough for about 200 frequently used accounts or similar objects, with two ranges
+/// each.
 const MAX_ENTRIES: usize = 384;
 
 /// A cache of key ranges that are known to have no rows in the state store.
 ///
-/// A checkpoint may write rows into a cached range. This is safe, because reads find those rows in
-/// the checkpoint's memtable first. The cache is cleared when that memtable is dropped.
+/// While a checkpoint is being written, it may add rows to a range that is cached as empty. Reads
+/// still find those rows, because they check the checkpoint's memtable before this cache. When the
+/// checkpoint is finished, its memtable is dropped and this cache is cleared.
 #[derive(Default)]
 pub(crate) struct NegativeCache(Mutex<BTreeMap<Bytes, Bytes>>);
 

@@ -33,9 +33,11 @@ impl MemtableSet {
         (self.frozen, self.negative_cache) = (None, NegativeCache::default());
     }
 
-    /// Starts a checkpoint by making the active memtable read-only. If an earlier checkpoint was
-    /// dropped without a commit, returns its memtable again instead. Returns `None` while another
+    /// Starts a checkpoint by making the active memtable read-only. Returns `None` while another
     /// checkpoint or a snapshot is in progress.
+    ///
+    /// If an earlier checkpoint was dropped without a commit, returns that checkpoint again instead
+    /// of starting a new one.
     pub(crate) fn freeze(&mut self) -> Option<PendingCheckpoint> {
         if self.is_pinned {
             return None;
@@ -54,8 +56,8 @@ impl MemtableSet {
     }
 }
 
-/// A read-only memtable that is waiting to be written to disk, with the position of the last Raft
-/// log entry applied to it.
+/// A read-only memtable that is waiting to be written to disk. It also stores the position of the
+/// last Raft log entry whose changes it contains.
 #[derive(Debug)]
 pub(crate) struct FrozenMemtable {
     pub(crate) memtable: Memtable,

@@ -30,11 +30,14 @@ use crate::{
 /// The sled key that stores the sequence number of the last commit that started. Each commit writes
 /// this key before it changes any page in sled.
 pub(crate) const COMMIT_STARTED_KEY: [u8; 5] = [0, 0, 0, 0, 1];
-/// The sled key that stores how many bytes of each value file are still in use. The key is deleted
-/// while pages are changed without the journal, because a crash could then leave the counts wrong.
+/// The sled key that stores how many bytes of each value file are still in use.
+///
+/// The store deletes this key before it changes pages without the checkpoint journal, and writes
+/// the key again afterward. Otherwise a crash during the change could leave wrong byte counts.
 const USAGE_KEY: [u8; 5] = [0, 0, 0, 0, 3];
-/// The sled key that stores the sequence number of the last finished commit, and the checksum of
-/// all group metadata rows. Each commit writes this key after all of its other changes.
+/// The sled key that marks a commit as finished. Each commit writes this key after all of its other
+/// changes. The value holds the commit's sequence number and the checksum of all Raft groups'
+/// metadata rows.
 const COMMIT_FINISHED_KEY: [u8; 5] = [0, 0, 0, 0, 2];
 
 /// The files and counters that the sled store needs to commit a batch. Only one commit at a time
@@ -60,11 +63,11 @@ pub(crate) struct CommitState {
 /// Progress of one re-encryption pass over all rows.
 #[derive(Debug, Default)]
 pub(crate) struct ReencryptPass {
-    /// Every stored row is known to be encrypted with the storage key that has this id, or with a
-    /// newer key.
+    /// Lower bound for the ids of the storage keys in use. No stored row is encrypted with a key
+    /// that has a lower id.
     pub(super) min_key_id: u32,
-    /// Rows whose storage key has a lower id than this are re-encrypted by the current pass over
-    /// all rows.
+    /// Threshold for the current re-encryption pass. A row is re-encrypted if the id of its storage
+    /// key is lower than this value.
     pub(super) target_key_id: u32,
     /// Key of the last page of rows that re-encryption has examined. The next step continues after
     /// this page.
@@ -78,8 +81,8 @@ impl SledStore {
         changes: &[Change],
     ) -> Result<(), Error> {
         let sequence = writer.sequence + 1;
-        // The encryptor prevents its storage key from being destroyed. Hold it until the new pages
-        // are written to sled and synced.
+        // Hold the encryptor until the new pages are written to sled and synced. While the
+        // encryptor exists, the storage key that encrypts these pages cannot be destroyed.
         let encryptor = self.keys.encryptor();
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
         page_writer.apply_changes(changes)?;
@@ -94,9 +97,11 @@ impl SledStore {
         self.sync_commit(writer, sequence)
     }
 
-    /// Writes the changed pages of one commit to sled. A start marker is written before the pages,
-    /// and a finish marker after them. A crash loses only sled's most recent writes, so a start
-    /// marker without its finish marker reveals a partial commit.
+    /// Writes the changed pages of one commit to sled.
+    ///
+    /// Writes a start marker before the pages and a finish marker after them. A crash loses only
+    /// sled's most recent writes. If recovery finds a start marker without a finish marker, the
+    /// commit was therefore only partly applied.
     fn apply_to_index(
         &self,
         writer: &CommitState,
@@ -118,11 +123,13 @@ impl SledStore {
         })
     }
 
-    /// Writes pages to sled without writing the checkpoint journal first. This is safe only if each
-    /// page still contains the same rows, because a crash may persist only some of the pages.
+    /// Writes pages to sled without writing the checkpoint journal first. A crash may then persist
+    /// only some of the pages. This is safe only if each new page contains the same rows as the
+    /// page that it replaces.
     ///
-    /// Such a crash would also make the stored counts of used bytes per value file wrong. The
-    /// counts are therefore deleted first and written again at the end.
+    /// The store also saves how many bytes of each value file are in use, and such a crash would
+    /// make these counts wrong. This function therefore deletes the counts first and writes them
+    /// again at the end.
     pub(crate) fn put_pages_unjournaled(
         &self,
         writer: &CommitState,
@@ -146,11 +153,13 @@ impl SledStore {
     /// counts are missing and must be recomputed.
     fn load_usage(&self) -> Result<Option<FileUsage>, Error> {
         let Some(stored) = self.get_system(&USAGE_KEY)? else {
-            // No counts are stored. If there are no value files either, there is nothing to count.
+            // sled has no saved byte counts for the value files. If no value files exist, return
+            // empty counts. Otherwise return `None`, so that the counts are recomputed.
             return Ok(self.value_log.is_empty().then(FileUsage::default));
         };
-        let usage = FileUsage::decode(&stored)
-            .ok_or_else(|| self.corruption_error("malformed value file usage record"))?;
+        let usage = FileUsage::decode(&stored).ok_or_else(|| {
+            self.corruption_error("the stored counts of used bytes per value file are malformed")
+        })?;
         if !usage.files().all(|file_id| self.value_log.contains_file(file_id)) {
             return Err(self.corruption_error("a value file is missing"));
         }
@@ -184,18 +193,18 @@ impl SledStore {
         (writer.sequence, writer.groups_digest) = (finished_sequence, groups_digest);
         match entry {
             Some(entry) if entry.sequence == finished_sequence + 1 => {
-                // Delete the stored counts of used bytes per value file. They may be wrong, because
-                // the crash may have left the batch partly applied.
+                // Delete the saved counts of how many bytes of each value file are in use. The
+                // crash may have interrupted the batch halfway, so these counts may be wrong.
                 self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
                 self.apply_to_index(writer, entry.sequence, &entry.groups_digest, &entry.changes)?;
                 writer.groups_digest = entry.groups_digest;
                 self.sync_commit(writer, entry.sequence)
             }
-            Some(entry) if entry.sequence > finished_sequence => {
-                Err(self.corruption_error("committed rows are missing from the state database"))
-            }
+            Some(entry) if entry.sequence > finished_sequence => Err(self
+                .corruption_error("the state database has lost rows that were already committed")),
             _ if started_sequence != finished_sequence => Err(self.corruption_error(
-                "a commit is only partly applied, and its checkpoint journal entry is missing",
+                "a commit is only partly applied and cannot be completed, because it is missing \
+                 from the checkpoint journal",
             )),
             _ => {
                 writer.files.usage = self.load_usage()?;
@@ -208,7 +217,7 @@ impl SledStore {
         let Some(row) = self.get_system(&COMMIT_STARTED_KEY)? else { return Ok(0) };
         let bytes = row[..].try_into().map_err(|_| {
             self.corruption_error(
-                "the stored number of the last started commit has an invalid length",
+                "the marker that records the start of the last commit has an invalid length",
             )
         })?;
         Ok(u64::from_be_bytes(bytes))
@@ -220,7 +229,7 @@ impl SledStore {
         };
         if row.len() != 8 + Digest::BYTES {
             return Err(self.corruption_error(
-                "the stored record of the last finished commit has an invalid length",
+                "the marker that records the end of the last commit has an invalid length",
             ));
         }
         let sequence = row.get_u64();

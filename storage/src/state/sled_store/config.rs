@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 /// operating system caches the files.
 const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
 
-/// Default interval at which sled's background thread reclaims space in its file. At full load,
-/// sled writes about 100 MB in this time, and most of that quickly becomes obsolete. On an idle
-/// node, the thread's cost is too small to measure.
+/// Default interval at which sled's background thread reclaims space in its file. The interval is
+/// short, because at full load sled writes about 100 MB per second, and most of that data quickly
+/// becomes obsolete. On an idle node, the thread's cost is too small to measure.
 const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configuration of the sled state store.
@@ -29,22 +29,22 @@ pub struct SledConfig {
     /// With 1 KiB rows and random reads, the total is about 150 MB for any setting from 8 to 24
     /// MiB.
     pub cache_bytes: u64,
-    /// Maximum bytes of its internal log that sled has to replay at startup. `None` means 256 MiB
-    /// or 25% of the database file's size, whichever is larger.
+    /// Limit in bytes on the part of sled's internal log that must be replayed at startup. `None`
+    /// means 256 MiB or 25% of the database file's size, whichever is larger.
     ///
-    /// When the log reaches this limit, the store closes and reopens sled, so that later replays
-    /// start from that point. Reads of rows block during the reopen, for about as long as the
-    /// replay takes.
+    /// When the log reaches this limit, the store closes and reopens sled. The next startup then
+    /// replays only what was written after the reopen. The reopen takes about as long as a replay,
+    /// and blocks all reads of rows.
     #[serde(rename = "replay-bytes-max")]
     pub max_replay_bytes: Option<u64>,
     /// Whether to verify all rows against their digests at every startup, even if sled's log is
     /// complete.
     pub verify_rows: bool,
-    /// Interval at which sled's background thread compacts the mostly unused segments of its file,
-    /// and syncs the file.
+    /// Interval at which sled's background thread runs. The thread compacts the mostly unused parts
+    /// of the database file and syncs the file.
     ///
-    /// Without this thread, sled compacts only as a side effect of replacing a page. In tests, the
-    /// file then grew 3 times as large.
+    /// Without this thread, sled compacts its file only when it replaces a page. In tests, the file
+    /// was then 3 times as large.
     #[serde(rename = "clean-every")]
     pub flush_interval: Duration,
 }
@@ -60,7 +60,7 @@ impl Default for SledConfig {
     }
 }
 
-/// Outcome of opening the state database.
+/// Tells whether the state database was opened normally or had to be replaced with an empty one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateOpenOutcome {
     /// The database has the rows of the last checkpoint, or is newly created.

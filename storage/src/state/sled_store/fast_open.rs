@@ -12,12 +12,14 @@ use super::{
 };
 use crate::{Error, error::io_error, metrics, state::verify};
 
-/// Default limit on the sled log to replay at startup. Reading it takes about 0.2 s from the page
-/// cache or 0.5 s from disk.
+/// Default limit in bytes on the part of sled's internal log that must be replayed at startup.
+/// Reading this much takes about 0.2 s from the page cache or 0.5 s from disk.
 const DEFAULT_MAX_REPLAY_BYTES: u64 = 256 * 1024 * 1024;
-/// For large databases, the amount of sled's log to replay at startup is limited to the file size
-/// divided by this value. Reopening sled also clears the file's free segments, which may take as
-/// long as the replay itself.
+/// Raises the limit on sled's log replay for large databases. The store reopens sled when the log
+/// to replay exceeds the database file size divided by this value.
+///
+/// Large databases are reopened less often, because a reopen also clears the unused parts of the
+/// file. That may take as long as the replay itself.
 const REPLAY_FILE_SIZE_DIVISOR: u64 = 4;
 
 /// Facts about the database files that are collected before sled opens them. They cannot be
@@ -31,9 +33,10 @@ impl PreOpenCheck {
     /// Checks that sled's internal log is complete. Returns `None` if part of the log may be
     /// missing.
     ///
-    /// In that case, this also empties the manifest file, so that every startup verifies all rows
-    /// until a verification succeeds. Otherwise a later startup would not notice the loss, because
-    /// sled erases unreadable data.
+    /// If part may be missing, this also empties the manifest file that records sled's layout.
+    /// Without a manifest, every startup verifies all rows until a verification succeeds. This is
+    /// needed because sled erases unreadable data when it opens, so a later startup could not
+    /// detect the loss.
     pub(crate) fn run_or_invalidate(dir: &Path) -> Result<Option<Self>, Error> {
         let check = Self::run(dir)?;
         if check.is_none() {
@@ -58,9 +61,12 @@ impl PreOpenCheck {
         }
     }
 
-    /// Returns `true` if sled lost nothing while opening the database. sled must have replayed its
-    /// whole log. The recovered commit `sequence` must also be the commit recorded in the manifest
-    /// file, or the next one.
+    /// Returns `true` if sled lost no data while opening the database. This requires two
+    /// conditions:
+    ///
+    /// - sled has replayed its whole internal log.
+    /// - `sequence`, the number of the last recovered commit, equals the number saved in the
+    ///   manifest file or is higher by 1.
     pub(crate) fn matches_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
         let replayed_to = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
         let next = self.manifest.sequence + 1;
@@ -69,7 +75,8 @@ impl PreOpenCheck {
 }
 
 impl SledStore {
-    /// Syncs the database and records its segment layout in the manifest.
+    /// Syncs sled's database file. Then saves the file's layout in the manifest file, which the
+    /// next startup uses to detect lost data.
     pub(crate) fn sync_database(
         &self,
         writer: &mut CommitState,
@@ -85,14 +92,15 @@ impl SledStore {
         self.write_manifest(scan.into_manifest(sequence))
     }
 
-    /// Scans sled's file and saves its current layout in the manifest file. Call this after sled
-    /// was opened or closed.
+    /// Scans sled's database file and saves its layout in the manifest file, which the next startup
+    /// uses to detect lost data. Call this after sled was opened or closed.
     pub(crate) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
         self.write_manifest(self.scan_log(0)?.into_manifest(sequence))
     }
 
-    /// Scans sled's internal log to find its segments and its end. `known_end` is the end that an
-    /// earlier scan found, or 0 if unknown. The scan continues from there.
+    /// Scans sled's database file to find the segments of sled's internal log and the position
+    /// where that log ends. The search starts at `known_end`, the end position from an earlier
+    /// scan. Pass 0 if there was no earlier scan.
     fn scan_log(&self, known_end: u64) -> Result<LogScan, Error> {
         LogScan::scan_from(&self.file, known_end)
             .map_err(|error| io_error("read", &self.path, error))
@@ -100,8 +108,8 @@ impl SledStore {
 
     fn write_manifest(&self, manifest: SegmentManifest) -> Result<(), Error> {
         let file = self.manifest.lock();
-        // Do not write the manifest file if the store has failed or is not verified yet. Without a
-        // manifest, the next startup verifies all rows.
+        // Do not write the manifest file if the store has failed or has not been verified yet. A
+        // valid manifest would let the next startup skip verifying all rows.
         if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&manifest) }
     }
 

@@ -82,7 +82,10 @@ impl SledStore {
         self.put_pages_unjournaled(writer, &pages)?;
         let usage = writer.files.usage.as_ref();
         if usage.is_none_or(|usage| usage.live_bytes(file_id) > 0) {
-            return Err(self.corruption_error("a value file has an unreadable record"));
+            return Err(self.corruption_error(
+                "cannot compact a file of the state database, because it contains an unreadable \
+                 record",
+            ));
         }
         let sequence = writer.sequence;
         self.sync_database(writer, sequence)?;

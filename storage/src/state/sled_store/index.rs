@@ -14,16 +14,21 @@ use std::{
 use super::{config::SledConfig, open::catch_sled_panic};
 use crate::Error;
 
-/// Size of sled's segments. sled writes anything above 25% of this to a separate file that it does
-/// not sync, but a leaf with 16 maximum-size entries is far smaller.
+/// Size in bytes of one segment of sled's database file.
+///
+/// If a tree node is larger than 25% of a segment, sled writes the node to a separate file and does
+/// not sync that file. This size prevents that, because even a leaf with 16 entries of the maximum
+/// size is far smaller.
 pub(crate) const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 
 /// Name of the sled tree that indexes pages. System values are in sled's default tree.
 const PAGES_TREE: &[u8] = b"pages";
 
 /// Number of times that each commit runs the garbage collector of `crossbeam-epoch`, which frees
-/// sled's memory. The commit's own garbage can be freed only after the first three runs. Each run
-/// frees up to 8 batches of 64 objects.
+/// memory that sled no longer needs.
+///
+/// Several runs are needed for two reasons. The memory that a commit releases can be freed only
+/// after the first three runs, and each run frees at most 8 batches of 64 objects.
 const EPOCH_FLUSH_ROUNDS: usize = 16;
 
 /// An entry of the sled index for one page of rows: the page's key, and either the page itself or a
@@ -70,7 +75,8 @@ impl PageIndex {
         .map(drop)
     }
 
-    /// Returns the entry of the page that would contain `key`, if any.
+    /// Returns sled's entry for the page of rows whose key range covers `key`, if there is such a
+    /// page.
     pub(crate) fn page_at(&self, key: &[u8]) -> sled::Result<Option<IndexEntry>> {
         self.pages.range(..=key).next_back().transpose()
     }
@@ -83,7 +89,8 @@ impl PageIndex {
         }
     }
 
-    /// Sets or removes a page.
+    /// Stores `stored`, an encoded page of rows or a pointer to one, under `key` in sled. `None`
+    /// removes the page.
     pub(crate) fn set_page(&self, key: &[u8], stored: Option<&[u8]>) -> sled::Result<()> {
         match stored {
             Some(stored) => self.pages.insert(key, stored),
@@ -92,7 +99,7 @@ impl PageIndex {
         .map(drop)
     }
 
-    /// Returns `true` if there are no pages and no system values.
+    /// Returns `true` if sled holds neither pages of rows nor any of the store's own metadata.
     pub(crate) fn is_empty(&self) -> bool {
         self.system.is_empty() && self.pages.is_empty()
     }
@@ -141,8 +148,9 @@ mod tests {
 
     use super::*;
 
-    /// Maximum number of flushes that the test waits for the memory to be freed. Threads of other
-    /// tests can delay garbage collection in `crossbeam-epoch` for a few milliseconds.
+    /// Maximum number of times that the test flushes sled while it waits for the memory to be
+    /// freed. Many attempts may be needed, because threads of other tests can delay garbage
+    /// collection in `crossbeam-epoch` for a few milliseconds.
     const MAX_ATTEMPTS: usize = 10_000;
 
     #[test]
@@ -151,9 +159,9 @@ mod tests {
         let db = PageIndex::open(dir.path(), &SledConfig::default()).unwrap();
         let is_freed = Arc::new(AtomicBool::new(false));
         let freed = Arc::clone(&is_freed);
-        // Schedule a callback in the same way that sled schedules freeing an old buffer.
-        // `crossbeam-epoch` keeps it in a thread-local list until the list has 64 objects or is
-        // flushed.
+        // Register a deferred callback with `crossbeam-epoch`, as sled does to free an old buffer.
+        // The callback stays in a thread-local list, and cannot run until that list has 64 objects
+        // or is flushed.
         sled::pin().defer(move || freed.store(true, Ordering::SeqCst));
         assert!(!is_freed.load(Ordering::SeqCst));
         let attempts = (0..MAX_ATTEMPTS).take_while(|_| {

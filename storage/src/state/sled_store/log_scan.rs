@@ -33,11 +33,13 @@ use super::{
 
 const SEGMENT_BYTES_U64: u64 = SEGMENT_BYTES as u64;
 const SEGMENT_HEADER_BYTES: usize = 20;
-/// Maximum size of a sled message header. A segment with less space left is full.
+/// Maximum size in bytes of a message header in sled's internal log. A log segment counts as full
+/// when it has less free space than this.
 const MAX_MESSAGE_HEADER_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 
-/// This constant and the following ones are the type codes of the messages in sled's internal log.
+/// Type code of a corrupt message in sled's internal log. The following constants are the codes of
+/// the other message types.
 const CORRUPTED: u8 = 0;
 const CANCELED: u8 = 1;
 const CAP: u8 = 2;
@@ -47,7 +49,7 @@ const INLINE_META: u8 = 6;
 const INLINE_NODE: u8 = 8;
 const INLINE_LINK: u8 = 10;
 
-/// Size of each read when searching a segment for the end of the log.
+/// Number of bytes to read at a time while searching for the end of sled's internal log.
 const READ_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Maximum number of segments scanned in parallel. More threads would only compete for the disk.
@@ -82,14 +84,16 @@ impl LogScan {
         Ok(Self { slots, end })
     }
 
-    /// Converts this scan into a manifest, which records the layout of sled's file as of the commit
-    /// with the number `sequence`.
+    /// Converts this scan result into a manifest, which is a saved description of the layout of
+    /// sled's file. `sequence` is the number of the last commit.
     pub(crate) fn into_manifest(self, sequence: u64) -> SegmentManifest {
         SegmentManifest { sequence, log_end: self.end, slots: self.slots }
     }
 
-    /// Returns `true` if sled's file has lost no data. The file must be consistent with the layout
-    /// saved in `manifest`, and sled's log must have no gap after the position `replay_start_lsn`.
+    /// Returns `true` if sled's database file has lost no data. This requires two conditions:
+    ///
+    /// - The file is consistent with the layout saved in `manifest`.
+    /// - No message is missing from sled's internal log after the position `replay_start_lsn`.
     pub(crate) fn is_intact(
         &self,
         file: &File,
@@ -136,8 +140,9 @@ impl LogScan {
         Ok(is_intact.into_inner())
     }
 
-    /// Compares sled's file with the layout saved in `manifest`. Returns `true` if every segment is
-    /// either unchanged or was written later, and none of the later segments is missing.
+    /// Compares the segments in sled's database file with the layout saved in `manifest`. Returns
+    /// `true` if each segment is either listed in the manifest or newer than the manifest, and no
+    /// newer segment is missing.
     fn is_consistent_with(&self, manifest: &SegmentManifest, replay_start_lsn: u64) -> bool {
         let recorded = manifest.slots.iter().filter_map(|slot| match slot {
             SegmentSlot::Lsn(lsn) => Some(*lsn),
@@ -153,9 +158,9 @@ impl LogScan {
         });
         let newer_count = self.slots.iter().filter(|slot| is_newer(slot)).count() as u64;
         let last_lsn = last_segment(&self.slots).map_or(0, |(_, lsn)| lsn);
-        // The file may be shorter than recorded, because sled truncates free segments. Accept
-        // missing segments only if sled does not replay them. If such a segment is still needed,
-        // reading from it fails with an error, so the loss is detected.
+        // The file may be shorter than the manifest says, because sled truncates free segments at
+        // its end. Accept a missing segment unless sled would have to replay it at startup. If sled
+        // needs such a segment later, the read fails with an error, so the loss is still detected.
         let truncated = manifest.slots.get(self.slots.len()..).unwrap_or_default();
         let can_be_freed = |slot: &SegmentSlot| !matches!(slot, SegmentSlot::Lsn(lsn) if *lsn + SEGMENT_BYTES_U64 > replay_start_lsn);
         all_expected
@@ -166,14 +171,15 @@ impl LogScan {
     }
 }
 
-/// Returns `true` if this segment-sized part of sled's file is only preallocated space. Such a part
-/// is blank and lies beyond the file size recorded in `manifest`.
+/// Returns `true` if the part of sled's file at `index` is preallocated space that was never used.
+/// Such a part has an all-zero header and lies beyond the end of the file that `manifest`
+/// describes.
 fn is_preallocated(index: usize, slot: &SegmentSlot, manifest: &SegmentManifest) -> bool {
     index >= manifest.slots.len() && *slot == SegmentSlot::Blank
 }
 
-/// Finds the newest segment in sled's file. Returns its index in `slots` and the log sequence
-/// number at which it starts.
+/// Finds the newest segment of sled's internal log. Returns the segment's index in `slots`, and the
+/// log position (log sequence number) at which the segment starts.
 fn last_segment(slots: &[SegmentSlot]) -> Option<(usize, u64)> {
     let lsns = slots.iter().enumerate().filter_map(|(index, slot)| match slot {
         SegmentSlot::Lsn(lsn) => Some((index, *lsn)),
@@ -219,7 +225,8 @@ fn slot(file: &File, offset: u64) -> io::Result<SegmentSlot> {
     Ok(if is_valid { SegmentSlot::Lsn(lsn) } else { SegmentSlot::Corrupt })
 }
 
-/// Returns the offset within a segment at which its valid messages end.
+/// Returns the byte offset at which the valid messages end in one segment of sled's internal log.
+/// The offset is relative to the start of the segment.
 fn find_segment_end(file: &File, (index, lsn): (usize, u64), known_end: u64) -> io::Result<usize> {
     let known_end =
         known_end.checked_sub(lsn).and_then(|known_end| usize::try_from(known_end).ok());
@@ -231,24 +238,26 @@ fn find_segment_end(file: &File, (index, lsn): (usize, u64), known_end: u64) -> 
         let read_len = bytes.min(SEGMENT_BYTES - offset);
         let content = read_up_to(file, index as u64 * SEGMENT_BYTES_U64 + offset as u64, read_len)?;
         let (parsed_end, stop) = scan_messages(&content, offset, lsn);
-        // If the last message is incomplete, normally read more data. If the segment or the file
-        // ends here, there is no more data, so stop.
+        // Continue reading only if the last message of sled's log was incomplete and more data
+        // exists. There is no more data at the end of the segment or of the file.
         let is_at_end = content.len() < read_len || offset + read_len == SEGMENT_BYTES;
         if stop != StopReason::Incomplete || is_at_end {
             return Ok(parsed_end);
         }
-        // If one message is larger than the read size, read the rest of the segment at once.
+        // If the scan made no progress, the next message of sled's log is larger than one read. In
+        // that case, read the rest of the segment at once.
         bytes = if parsed_end == offset { SEGMENT_BYTES } else { READ_CHUNK_BYTES };
         offset = parsed_end;
     }
 }
 
-/// Reads the segment in slot `index`, stopping at the end of the file.
+/// Reads the segment at position `index` in sled's database file. The result is shorter than a full
+/// segment if the file ends earlier.
 fn read_segment(file: &File, index: usize) -> io::Result<Vec<u8>> {
     read_up_to(file, index as u64 * SEGMENT_BYTES_U64, SEGMENT_BYTES)
 }
 
-/// Reads up to `bytes` bytes at `offset`, stopping at the end of the file.
+/// Reads `bytes` bytes from `file` at `offset`. Returns fewer bytes if the file ends earlier.
 fn read_up_to(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut content = vec![0; bytes];
     let mut filled = 0;
@@ -264,7 +273,8 @@ fn read_up_to(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Scans a segment's messages. Returns their end offset and whether the segment is full.
+/// Scans the messages in one segment of sled's internal log. Returns the offset at which the valid
+/// messages end, and whether the segment is full.
 fn scan_segment(content: &[u8], lsn: u64) -> (usize, bool) {
     let messages = content.get(SEGMENT_HEADER_BYTES..).unwrap_or_default();
     let (end, stop) = scan_messages(messages, SEGMENT_HEADER_BYTES.min(content.len()), lsn);
@@ -274,18 +284,18 @@ fn scan_segment(content: &[u8], lsn: u64) -> (usize, bool) {
 /// Reason why a scan of the messages in a segment of sled's internal log stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
-    /// The segment is full.
+    /// The scan reached the end of a completely filled segment of sled's internal log.
     SegmentFull,
     /// The scan reached the end of sled's log, because no valid message starts at the current
     /// offset.
     EndOfLog,
-    /// The scan needs more data, because the next message of sled's log may extend past the bytes
-    /// that were read.
+    /// The scan needs more input. The next message in sled's internal log may be only partly in the
+    /// buffer.
     Incomplete,
 }
 
-/// Scans the messages in `content`, which starts at `offset` in the segment. Returns where and why
-/// the scan stopped.
+/// Scans the messages of sled's internal log in `content`. `offset` is the position of `content`
+/// within its segment. Returns the offset at which the scan stopped, and the reason.
 fn scan_messages(content: &[u8], mut offset: usize, lsn: u64) -> (usize, StopReason) {
     let mut rest = content;
     loop {
@@ -303,7 +313,8 @@ fn scan_messages(content: &[u8], mut offset: usize, lsn: u64) -> (usize, StopRea
     }
 }
 
-/// Verifies the message at the start of `content` and returns its kind and total length.
+/// Verifies the message of sled's internal log at the start of `content`. Returns the message's
+/// type code and its total length in bytes.
 fn parse_message(content: &[u8], segment: u64) -> Result<(u8, usize), StopReason> {
     let header = content.get(..MAX_MESSAGE_HEADER_BYTES).unwrap_or(content);
     let is_incomplete = content.len() < MAX_MESSAGE_HEADER_BYTES;
@@ -321,8 +332,8 @@ fn parse_message(content: &[u8], segment: u64) -> Result<(u8, usize), StopReason
     }
 }
 
-/// Returns a message's body offset and length, or `None` if the header is invalid or belongs to
-/// another segment.
+/// Parses the header of a message in sled's internal log. Returns the offset and length of the
+/// message's body. Returns `None` if the header is invalid or names a segment other than `segment`.
 fn parse_message_header(content: &[u8], segment: u64) -> Option<(usize, usize)> {
     let (kind, fields) = content.get(CRC_BYTES..)?.split_first()?;
     let is_known =
@@ -414,8 +425,9 @@ mod tests {
         }
     }
 
-    /// Creates a database as a killed process would leave it. The database is opened and written
-    /// twice, and its files are copied while it is open the second time.
+    /// Creates the database files that a killed process would leave behind. To do this, it writes
+    /// to a database, reopens the database, writes again, and copies the files without closing
+    /// them.
     fn killed() -> (TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let live = dir.path().join("live");
@@ -507,7 +519,8 @@ mod tests {
         assert!(store.did_full_verification());
     }
 
-    /// Returns the file offset and used length of each segment that sled would replay.
+    /// Returns the file offset and used length of each segment of sled's internal log that sled
+    /// would replay at the next startup.
     fn replayed_segments(dir: &Path) -> Vec<(u64, usize)> {
         let file = File::open(dir.join(DATABASE_FILE)).unwrap();
         let replay = replay_start(dir).unwrap();
@@ -566,8 +579,8 @@ mod tests {
         };
         for round in 0..200 {
             let (from, bytes) = segments[next_below(segments.len())];
-            // Pick an offset within the part of sled's segment that holds messages. The rest is
-            // unused old data, so corruption there is harmless.
+            // Pick an offset in the part of sled's log segment that holds messages. The rest of the
+            // segment is unused, so corruption there is harmless and would not be detected.
             let at = from + next_below(bytes) as u64;
             let mut before =
                 vec![
@@ -605,8 +618,9 @@ mod tests {
         let mut differing = 0;
         for (at, (old, new)) in old.chunks(SEGMENT_BYTES).zip(new.chunks(SEGMENT_BYTES)).enumerate()
         {
-            // Skip a segment that is unchanged or has only grown. Restoring its old contents would
-            // not overwrite anything with outdated data.
+            // Skip a segment of sled's file if it is unchanged or data was only appended to it.
+            // Writing its old contents back would change nothing, so there would be no corruption
+            // to detect.
             if new.starts_with(old) {
                 continue;
             }

@@ -30,16 +30,17 @@ const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 4;
 const CRC_BYTES: usize = 4;
 const NO_SEGMENT: u64 = u64::MAX;
 
-/// sled divides its database file into equal slots that each hold one log segment. This describes
-/// the contents of one slot.
+/// The contents of one slot of sled's database file. sled divides the file into slots of equal
+/// size, and each slot can hold one segment of sled's internal log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentSlot {
     /// This part of sled's file holds no segment. Its header is all zeros, because sled
     /// preallocated or cleared it.
     Blank,
-    /// This part of sled's file holds the log segment that starts at the given log sequence number.
+    /// This part of sled's file holds a segment of sled's internal log. The value is the log
+    /// position (log sequence number) at which the segment starts.
     Lsn(u64),
-    /// The slot has an invalid segment header.
+    /// This part of sled's file starts with an invalid segment header.
     Corrupt,
 }
 
@@ -49,8 +50,8 @@ pub(crate) enum SegmentSlot {
 pub(crate) struct SegmentManifest {
     /// Sequence number of the last commit.
     pub(crate) sequence: u64,
-    /// Position of the end of sled's internal log, as the log sequence number just past its last
-    /// message.
+    /// The position (log sequence number) at which sled's internal log ends, which is directly
+    /// after the log's last message.
     pub(crate) log_end: u64,
     pub(crate) slots: Vec<SegmentSlot>,
 }
@@ -102,7 +103,8 @@ impl SegmentManifest {
     }
 }
 
-/// The open manifest file.
+/// Handle to the manifest file, which records the layout of sled's database file as of the last
+/// commit.
 pub(crate) struct ManifestFile {
     pub(crate) file: Box<dyn DiskFile>,
     path: PathBuf,

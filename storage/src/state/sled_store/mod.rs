@@ -58,7 +58,7 @@ use open::{
 use page_reader::PageReader;
 use page_writer::ValueLogWriters;
 
-const KEY_MISSING: &str = "the storage key of a row is missing";
+const KEY_MISSING: &str = "a row cannot be decrypted because its storage key is missing";
 
 /// The on-disk state store, which uses sled to index pages of rows.
 pub struct SledStore {
@@ -75,8 +75,8 @@ pub struct SledStore {
     pub(super) writer: Mutex<CommitState>,
     /// The first error, after which the store rejects writes.
     first_error: Mutex<Option<Error>>,
-    /// Whether the store has passed its checks at startup and is in normal use. From then on, any
-    /// corruption that is found marks the store as failed.
+    /// Whether the store has passed its startup checks and is in normal use. If corruption is found
+    /// while this is `true`, the store is marked as failed.
     is_serving: AtomicBool,
     did_full_verification: bool,
 }
@@ -152,7 +152,8 @@ impl SledStore {
         Ok(store)
     }
 
-    /// Opens the database and completes any interrupted commit, without verifying the rows.
+    /// Opens the state database and completes any commit that a crash interrupted. Does not verify
+    /// the checksums of the stored rows.
     pub(super) fn open_unverified(
         dir: &Path,
         config: &SledConfig,
@@ -206,7 +207,7 @@ impl SledStore {
         self.writer.lock().groups_digest
     }
 
-    /// Calls `f` with the sled index, and converts a panic into an error.
+    /// Calls `f` with the sled database. If sled panics, returns an error instead.
     pub(super) fn with_index<T>(
         &self,
         f: impl FnOnce(&PageIndex) -> sled::Result<T>,
@@ -234,8 +235,8 @@ impl SledStore {
         self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
     }
 
-    /// Verifies and decrypts a stored value. `keys` must be the set of storage keys from before the
-    /// value was read, so that it includes a key that was destroyed in the meantime.
+    /// Verifies and decrypts a stored value. The caller must obtain `keys` before reading the
+    /// value. Decryption then succeeds even if the value's storage key is destroyed after the read.
     pub(super) fn decode_value(
         &self,
         key: &[u8],
@@ -243,8 +244,8 @@ impl SledStore {
         keys: &KeyView,
     ) -> Result<Bytes, Error> {
         let result = match decode_value(key, stored, keys) {
-            // Retry with the latest storage keys, because the value may use a key that was
-            // generated after the caller obtained `keys`.
+            // The value's storage key is not in `keys`. It may have been generated after the caller
+            // obtained `keys`, so retry with the keyring's present keys.
             Err(ValueDecodeError::KeyMissing) => decode_value(key, stored, &self.keys.view()),
             result => result,
         };
@@ -377,8 +378,8 @@ use page_writer::PageWriter;
 
 #[cfg(test)]
 impl SledStore {
-    /// Writes the value files for these changes and returns the index updates, without committing
-    /// them.
+    /// Writes the pages and large values for `changes` to their files. Returns the updates that
+    /// sled needs in order to point to the new pages, but does not commit these updates.
     pub(super) fn build_pages(&self, changes: &[Change]) -> Vec<Change> {
         let mut writer = self.writer.lock();
         let encryptor = self.keys.encryptor();
@@ -556,8 +557,9 @@ mod tests {
 
     #[test]
     fn journal_sync_failure_enters_fail_safe() {
-        // When the journal sync fails, the batch is already in the page cache, so it may or may not
-        // survive a restart. This test loses no cached data, so the batch survives.
+        // The batch is already in the page cache when the journal sync fails. After a real power
+        // loss, the batch might be lost. This test keeps the page cache, so it expects the batch to
+        // survive the restart.
         let fail = |faults: &Faults| faults.journal_sync.store(EIO, Ordering::SeqCst);
         assert_commit_enters_fail_safe(fail, "fdatasync", true);
     }
@@ -752,8 +754,9 @@ mod tests {
 
     #[test]
     fn externally_modified_page_is_reported_as_corruption() {
-        // Replace a stored page with one of three invalid values: the page of another key, garbage
-        // bytes, or a value with a valid checksum that is not a page.
+        // In each case, replace a stored page with a different invalid value. Case 0 uses the page
+        // of another key, and case 1 uses garbage bytes. Case 2 uses a value that has a valid
+        // checksum but is not a page.
         for case in 0..3 {
             let dir = tempfile::tempdir().unwrap();
             let (store, _) = open(&dir);
@@ -768,8 +771,8 @@ mod tests {
             assert!(matches!(store.get(&second.0), Err(Error::Corruption { .. })), "case {case}");
             assert!(matches!(store.scan(b"a", b"z", 99), Err(Error::Corruption { .. })));
             assert!(store.get(b"k00").unwrap().is_some());
-            // Check that the store rejects writes after it has found the corruption. It must be
-            // reopened and rebuilt first.
+            // Check that the store rejects writes once it has found the corruption. Writes can
+            // succeed again only after the store is reopened and rebuilt.
             assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
             assert!(matches!(store.commit(vec![put("d", "1")]), Err(Error::FailSafe)));
         }
@@ -811,7 +814,8 @@ mod tests {
         }
         assert!(
             (3..=12).contains(&starts.len()),
-            "the replay start should advance periodically: {starts:?}"
+            "the position from which sled replays its log should advance periodically, but the \
+             positions were {starts:?}"
         );
         assert!(matches!(store.health(), StoreHealth::Healthy));
         drop(store);
@@ -842,8 +846,9 @@ mod tests {
     fn small_writes_do_not_rewrite_adjacent_large_values() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
-        // Mimic the key layout of a shard: small rows that change often (its expiry index) come
-        // directly before large rows (its deduplication data).
+        // Use the same key layout as a real shard, where small rows that change often are sorted
+        // directly before large rows. In a shard, the small rows track when messages expire, and
+        // the large rows detect duplicate messages.
         let part =
             |part: u32| (Bytes::from(format!("b {part}")), Some(Bytes::from(vec![1; 50_000])));
         store.commit((0..7).map(part).collect()).unwrap();
@@ -856,8 +861,9 @@ mod tests {
                 store.commit((0..10).map(row).collect()).unwrap();
             }
         });
-        // The 40 commits write 400 rows of 40 bytes, plus two metadata rows per commit. If the
-        // large values were stored in sled next to these rows, sled would write about 14 MB.
+        // Check that sled writes less than 1 MB for the 40 commits. They contain only 400 rows of
+        // 40 bytes, plus two metadata rows per commit. If the neighboring large values were stored
+        // in sled too, sled would write about 14 MB.
         assert!(bytes < 1_000_000, "{bytes} bytes");
     }
 }

@@ -28,7 +28,8 @@ pub(crate) const VERSION_KEY: [u8; 4] = [0; 4];
 pub(crate) const VERSION: u32 = 10;
 /// Format version of a store without encryption.
 pub(crate) const VERSION_UNENCRYPTED: u32 = 9;
-/// Old format versions of encrypted databases, from before rows were grouped into pages.
+/// Format versions that older releases used for encrypted databases. Those releases did not yet
+/// group rows into pages.
 const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
 
 impl SledStore {
@@ -52,14 +53,15 @@ impl SledStore {
             }
             VERSION => Ok(()),
             VERSION_UNENCRYPTED if !has_keys => Ok(()),
-            // The database is unencrypted but now has storage keys. Change its format version to
-            // the encrypted one, because new data will be unreadable without the keys.
+            // The database was written without encryption, but encryption is now enabled. Store the
+            // format version of encrypted databases, because the data written from now on cannot be
+            // read without the storage keys.
             VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
-            // Older formats are never migrated, because the database can be rebuilt from snapshots
-            // and the log.
-            version if version < VERSION => {
-                Err(self.corruption_error("the database has an outdated format version"))
-            }
+            // Report a database in an older format as corrupt instead of migrating it. The node
+            // then rebuilds the database from the snapshots and the Raft log.
+            version if version < VERSION => Err(self.corruption_error(
+                "the state database has an old format version that is no longer supported",
+            )),
             version => Err(Error::UnsupportedVersion { path: self.path.clone(), version }),
         }
     }
@@ -84,7 +86,8 @@ pub(crate) fn is_corruption(error: &Error) -> bool {
     }
 }
 
-/// Returns `true` for I/O errors that can also occur with an intact database, such as a full disk.
+/// Returns `true` if the I/O error comes from the environment, such as a full disk, and does not
+/// indicate that the database is corrupt.
 fn is_environment_error(error: &io::Error) -> bool {
     const ENVIRONMENT_ERRNOS: [Errno; 9] = [
         Errno::ACCESS,
@@ -100,10 +103,11 @@ fn is_environment_error(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| ENVIRONMENT_ERRNOS.contains(&errno))
 }
 
-/// Fails if another process has the database open, so that a database in use is never quarantined.
+/// Returns an error if another process has the database open. This check prevents a database that
+/// is in use from being moved aside as corrupt.
 ///
-/// Waits briefly for a lock that is held by a just-killed process or by a dropped store's last
-/// writer thread.
+/// If the database is locked, waits briefly before failing. The lock may still be held by a process
+/// that was just killed, or by a writer thread of a store that was just dropped.
 pub(crate) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
     let path = dir.join(DATABASE_FILE);
     let file = match File::open(&path) {

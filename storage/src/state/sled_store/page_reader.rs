@@ -24,15 +24,15 @@ pub(crate) const VALUE_MISSING: &str = "a value file is missing or truncated";
 
 /// A decoded page and its index entry.
 pub(crate) struct LoadedPage {
-    /// The key and value that sled stores for this page of rows. The value is either the encoded
-    /// page or a pointer to it.
+    /// sled's entry for this page of rows. The entry consists of the page's key, and either the
+    /// encoded page or a pointer to the page.
     pub(crate) entry: IndexEntry,
     pub(crate) page: Page,
 }
 
 impl LoadedPage {
-    /// Returns the key under which sled stores this page. It is less than or equal to the key of
-    /// every row in the page.
+    /// Returns the key under which sled stores this page of rows. No row in the page has a smaller
+    /// key.
     pub(crate) fn key(&self) -> &[u8] {
         &self.entry.0
     }
@@ -46,8 +46,8 @@ impl LoadedPage {
         self.pointer().into_iter().chain(external)
     }
 
-    /// Returns the page's value file pointer, or `None` if the page is small enough to be stored in
-    /// sled.
+    /// Returns the location of this page of rows in a value file. Returns `None` if the page is
+    /// small enough to be stored directly in sled.
     pub(crate) fn pointer(&self) -> Option<ValuePointer> {
         ValuePointer::decode(&self.entry.0, &self.entry.1)
     }
@@ -207,8 +207,9 @@ impl<'a> PageReader<'a> {
     pub(crate) fn load_page(&self, entry: IndexEntry) -> Result<Option<LoadedPage>, Error> {
         let Some(stored) = self.store.read_raw_page(&entry)? else { return Ok(None) };
         let content = self.store.decode_value(&entry.0, &stored, &self.keys)?;
-        let page = Page::decode(content)
-            .ok_or_else(|| self.store.corruption_error("malformed page of rows"))?;
+        let page = Page::decode(content).ok_or_else(|| {
+            self.store.corruption_error("a page of rows in the state database is malformed")
+        })?;
         Ok(Some(LoadedPage { entry, page }))
     }
 

@@ -116,8 +116,9 @@ impl<'a> PageWriter<'a> {
         Ok(())
     }
 
-    /// Returns a small value inline, or appends a large value to a value file and returns its
-    /// pointer.
+    /// Converts a row's value into the form that its page stores. A small value is returned
+    /// unchanged. A large value is appended to a separate value file, and a pointer to it is
+    /// returned.
     pub(crate) fn store_value<'b>(
         &mut self,
         key: &[u8],
@@ -146,8 +147,9 @@ impl<'a> PageWriter<'a> {
             return Ok(());
         }
         let pages = page::split(&rows);
-        // Write the parts of a split page from last to first. The old page keeps all of its rows
-        // until the first part replaces it, so concurrent readers never miss a row.
+        // When a page is split, write the new pages in reverse key order. The first new page
+        // replaces the old page, so it must be written last. Until then, concurrent readers still
+        // find all rows in the old page.
         for rows in pages[1..].iter().rev() {
             self.write_page(rows[0].0, rows)?;
         }
@@ -223,8 +225,8 @@ impl<'a> PageWriter<'a> {
         self.write_page(existing.key(), &rows)
     }
 
-    /// Returns the page's rows with `changes` applied. Also records that the old page and any
-    /// replaced large values no longer use space in their value files.
+    /// Returns the page's rows with `changes` applied. Also marks the disk space of the old page,
+    /// and of any large values that were replaced, as unused.
     fn merge_rows<'b>(
         &mut self,
         existing: Option<&'b LoadedPage>,

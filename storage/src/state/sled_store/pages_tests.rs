@@ -115,8 +115,8 @@ fn small_rows_share_pages_and_empty_pages_are_removed() {
     }
     let count = count_pages(&store);
     assert!((20..60).contains(&count), "{count} pages");
-    // Deleting every second row must keep all pages. Deleting the remaining rows must then remove
-    // all pages.
+    // Check that deleting every second row removes no page, because no page becomes empty. Then
+    // check that deleting the remaining rows removes all pages.
     store.commit(RangeUpdate { step: 2, ..all(None) }.changes()).unwrap();
     assert_eq!(count_pages(&store), count);
     store.commit(all(None).changes()).unwrap();

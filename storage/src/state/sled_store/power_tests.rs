@@ -1,7 +1,8 @@
 //! Power loss tests for the sled store.
 //!
-//! A random subset of the pages that were not explicitly synced reaches the disk. sled's own flush
-//! only calls `sync_file_range`, which the simulation does not treat as durable.
+//! At a simulated power loss, only a random subset of the unsynced file pages reaches the disk.
+//! Data counts as synced only after an explicit sync by the store. sled's own flush does not count,
+//! because it only calls `sync_file_range`.
 
 use std::{
     collections::BTreeMap,
@@ -80,9 +81,9 @@ impl PowerLossSim {
             self.crash_image = Some(files.map(|(content, name)| (name, content)).collect());
             return;
         }
-        // Save a copy of the file as its synced contents. Copying the large files is slow, so do
-        // that only for the last syncs before the power loss. Always copy value files, because each
-        // sync of one may be its last.
+        // Save a copy of the file, which represents its synced contents. Copying the large files is
+        // slow, so copy them only for the last few syncs before the simulated power loss. Copy a
+        // value file at every sync, because the file may never be synced again.
         if self.syncs_left <= MAX_SYNCS_PER_COMMIT || !SYNCED_FILES.contains(&name) {
             let content = self.read(name);
             self.synced.insert(name.to_owned(), content);
@@ -90,7 +91,8 @@ impl PowerLossSim {
         self.syncs_left -= 1;
     }
 
-    /// Returns a file's contents after the power loss, or `None` if its deletion persisted.
+    /// Returns the contents that a file has after the simulated power loss. Returns `None` if the
+    /// file was deleted and the deletion reached the disk.
     fn content_after_crash(&mut self, name: &str) -> Option<Vec<u8>> {
         let mut disk = self.synced[name].clone();
         let is_unlinked = !self.dir.join(name).exists();

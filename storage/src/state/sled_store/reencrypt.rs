@@ -11,12 +11,14 @@ use crate::{
     encryption::{EncryptedStore, Encryptor, ReencryptProgress},
 };
 
-/// Maximum number of rows examined in one re-encryption step. `MAX_STEP_BYTES` limits the bytes in
-/// the same way. With these limits, a step blocks checkpoints for only a few milliseconds.
+/// Maximum number of rows that one re-encryption step examines. A step also ends after reading
+/// `MAX_STEP_BYTES` bytes. With these limits, a step blocks checkpoints for only a few
+/// milliseconds.
 const MAX_STEP_ROWS: usize = 512;
 const MAX_STEP_BYTES: usize = 2 * 1024 * 1024;
 
-/// Result of one step of re-encrypting the stored rows with a newer storage key.
+/// Result of one re-encryption step. Each step rewrites a few pages of rows with a newer storage
+/// key.
 struct StepOutcome {
     rewritten_bytes: u64,
     is_at_end: bool,
@@ -74,7 +76,8 @@ impl SledStore {
         Ok(outcome)
     }
 
-    /// Rewrites the next pages that use an older key or point to values that do.
+    /// Examines the next few pages of rows. Re-encrypts each page that uses an old storage key, or
+    /// that has large values that use an old key.
     fn reencrypt_next_pages(
         &self,
         progress: &mut ReencryptPass,

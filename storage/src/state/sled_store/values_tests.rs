@@ -53,7 +53,7 @@ fn files(store: &SledStore) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("values.")).count()
 }
 
-/// Counts the rows whose value is stored in a value file.
+/// Counts the rows whose value is stored in a separate file instead of in the row's page.
 fn count_external_values(store: &SledStore) -> usize {
     let mut reader = PageReader::new(store);
     let (mut count, mut last) = (0, None);
@@ -65,7 +65,8 @@ fn count_external_values(store: &SledStore) -> usize {
     count
 }
 
-/// Asserts that the tracked value file usage matches a recount from the pages.
+/// Asserts that the store's counts of used bytes per value file are correct, by counting them again
+/// from all pages of rows.
 fn assert_usage_consistent(store: &SledStore) {
     let counted = store.recompute_usage().unwrap();
     assert_eq!(store.writer.lock().files.usage, Some(counted));
@@ -162,8 +163,8 @@ fn rows_match_model_during_value_log_gc() {
         assert!(matches!(store.health(), StoreHealth::Healthy));
     }
     assert!(removed_files > 100, "only {removed_files} files were deleted");
-    // Check that garbage collection bounds the disk usage. The limit leaves room for about 160 KB
-    // of used data, the same amount of garbage, and the files that are being written.
+    // Check that garbage collection keeps the disk usage low. The limit allows for three things:
+    // about 160 KB of used data, the same amount of garbage, and the files that are being written.
     assert!(peak_bytes < 20 * FILE_BYTES, "{peak_bytes} bytes");
 }
 
@@ -310,9 +311,9 @@ fn missing_truncated_or_corrupt_value_file_triggers_rebuild() {
         drop((store, state));
         corrupt(&path);
         let (mut store, mut outcome) = open(&dir);
-        // A missing value file (case 0) is detected when the store opens, because the store records
-        // which files are in use. The other kinds of corruption are detected only when the value is
-        // read.
+        // Case 0 deletes a value file. The store detects this when it opens, because it records
+        // which files are in use. In the other cases, the store detects the corruption only when it
+        // reads the value, so read the value first.
         if case > 0 {
             assert_eq!(outcome, StateOpenOutcome::Opened);
             let (failed, state) = open_group(store);

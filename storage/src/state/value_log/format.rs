@@ -22,7 +22,7 @@ use crate::{
     state::{keys::MAX_KEY_BYTES, value_codec::MAX_ENCODING_OVERHEAD_BYTES},
 };
 
-/// Prefix of the checksum input for value pointers.
+/// Fixed bytes that are prepended to the data from which a value pointer's checksum is computed.
 const TAG: [u8; 4] = *b"HGRF";
 const MAGIC: [u8; 8] = *b"HELIOVAL";
 const VERSION: u32 = 1;
@@ -79,9 +79,9 @@ impl ValuePointer {
         encoded
     }
 
-    /// Decodes `stored`, the bytes that sled holds at `key`, as a pointer into a value file.
-    /// Returns `None` if the bytes are not a valid pointer, for example because they are the data
-    /// itself.
+    /// Decodes a pointer into a value file. `stored` is the value that sled holds under `key`.
+    /// Returns `None` if `stored` is not a valid pointer, for example because sled holds the data
+    /// directly.
     pub(crate) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         let stored = <&[u8; Self::BYTES]>::try_from(stored).ok()?;
         let (fields, crc) = stored.split_first_chunk()?;
@@ -110,7 +110,7 @@ pub(crate) struct ValueRecord {
 }
 
 impl ValueRecord {
-    /// Returns the file offset of the next record.
+    /// Returns the byte offset in the value file at which this record ends and the next one starts.
     pub(crate) fn end(&self) -> u64 {
         self.pointer.end()
     }
@@ -153,7 +153,8 @@ pub(super) fn put_file_header(file_id: u32, out: &mut Vec<u8>) {
     out.put_u32(file_id);
 }
 
-/// Appends a record to `out` and returns the value's offset within the record.
+/// Appends a value file record with `key` and `value` to `out`. Returns the offset of the value,
+/// relative to the start of the record.
 pub(super) fn put_record(key: &[u8], value: &[u8], out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.put_u16(key.len() as u16);
@@ -169,7 +170,8 @@ fn pointer_crc(key: &[u8], fields: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&TAG), key), fields)
 }
 
-/// Computes the checksum of the two length fields in `header` and the key.
+/// Computes the checksum of a value file record. The checksum covers the key length and value
+/// length in `header`, followed by `key`.
 fn record_crc(header: &[u8], key: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[..RECORD_HEADER_BYTES - 4]), key)
 }

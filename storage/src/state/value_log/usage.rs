@@ -6,13 +6,14 @@ use bytes::{Buf, BufMut};
 
 use super::ValuePointer;
 
-/// Compaction of value files starts only when their unused data would fill this many files. On a
-/// busy shard, whole files of deduplication data expire together, so compacting earlier would copy
-/// data that is about to be deleted.
+/// Minimum amount of unused data, measured in full value files, before compaction starts.
+///
+/// On a busy shard, whole files of the data that detects duplicate messages expire at the same
+/// time. Compacting earlier would copy data that is about to be deleted.
 const MIN_GARBAGE_FILES: u64 = 2;
 
-/// Number of partly filled value files that may exist before compaction merges them. Each restart
-/// of the node leaves one such file.
+/// Maximum number of partly filled value files. If there are more, compaction merges them. Each
+/// restart of the node leaves one partly filled file.
 const MAX_SMALL_FILES: u64 = 8;
 
 const FILE_USAGE_BYTES: usize = 4 + 8;
@@ -48,7 +49,8 @@ impl FileUsage {
         self.live_bytes.keys().copied()
     }
 
-    /// Adds the size of the value at `pointer` to the used bytes of its value file.
+    /// Marks the value at `pointer` as in use, by adding its size to the number of used bytes in
+    /// its file.
     pub(crate) fn add(&mut self, pointer: ValuePointer) {
         *self.live_bytes.entry(pointer.file_id).or_default() += u64::from(pointer.bytes);
     }
@@ -77,11 +79,11 @@ impl FileUsage {
     }
 
     /// Selects a value file to compact. `files` maps file ids to sizes, and `file_bytes` is the
-    /// size of a full file.
+    /// size of a full file. The first matching rule applies:
     ///
-    /// If more than half of all bytes are unused, picks the file with the most unused bytes.
-    /// Otherwise, if there are far more files than the used data needs, picks the file with the
-    /// fewest used bytes.
+    /// 1. If more than half of all bytes are unused, selects the file with the most unused bytes.
+    /// 2. If there are far more files than the used data needs, selects the file with the fewest
+    ///    used bytes.
     pub(crate) fn pick_compaction_candidate(
         &self,
         files: &BTreeMap<u32, u64>,

@@ -74,7 +74,7 @@ impl ValueLogWriter {
         Ok(pointer)
     }
 
-    /// Syncs the active file and starts a new one.
+    /// Syncs the value file that is being written, and creates a new file for later values.
     fn rotate(&mut self) -> Result<(), Error> {
         self.sync()?;
         let file_id = self.files.next_file_id();

@@ -195,8 +195,9 @@ fn iteration_multiplier() -> u64 {
         .unwrap_or(1)
 }
 
-/// Corrupts each `selected` file `count` times per corruption kind and verifies recovery. Returns
-/// the count of each outcome.
+/// Corrupts the files for which `selected` returns `true`, and checks recovery after each
+/// corruption. Each file is corrupted `count` times with each kind of corruption. Returns how often
+/// each outcome occurred.
 fn corrupt_and_verify(selected: impl Fn(&str) -> bool, count: u64) -> BTreeMap<Outcome, u32> {
     const KINDS: [CorruptionKind; 6] = [
         CorruptionKind::BitFlip,
@@ -245,8 +246,9 @@ fn log_corruption_is_harmless_or_reported() {
 
 #[test]
 fn segment_index_corruption_is_harmless() {
-    // Corrupt each segment index file 3 times per kind of corruption. The number of these files
-    // varies between runs, because it depends on the timing of log compaction.
+    // Corrupt each segment index file 3 times with each kind of corruption. The total number of
+    // cases varies between runs, because the number of index files depends on the timing of log
+    // compaction.
     let outcomes = corrupt_and_verify(|file| file.ends_with(".outline"), 3);
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);
 }
@@ -312,8 +314,9 @@ fn scrub_detects_corruption_on_running_node() {
             let dir = crate::scratch::dir();
             let mut node = start_node(dir.path());
             let mut rng = TestRng::new(100 + seed);
-            // Write a few more log entries before corrupting a file, so that the log knows that the
-            // bytes to be corrupted were synced.
+            // Write a few more log entries before corrupting a file. These writes make the log
+            // record that all earlier bytes are synced, so damage to those bytes counts as
+            // corruption.
             node.write_random_entries(&mut rng, 3);
             let current = read_files(dir.path());
             let selected =

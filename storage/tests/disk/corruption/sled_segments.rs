@@ -1,7 +1,8 @@
-//! Corruption test for a database with several sled segments written in one run.
+//! Corruption test for a state database whose internal sled log has several segments, all written
+//! since sled was last opened.
 //!
-//! In all but the last segment, sled silently skips unreadable messages and reverts to older page
-//! versions.
+//! If a message in any segment except the last is unreadable, sled skips the message without an
+//! error. sled then returns an older version of the affected page.
 
 use std::{fs, path::Path, sync::Arc};
 
