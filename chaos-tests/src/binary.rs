@@ -41,8 +41,9 @@ pub fn heliograph_binary() -> Result<PathBuf> {
 
 /// Returns the directory for the data of test runs, creating it if needed.
 ///
-/// Inside a Cargo target directory it is next to the executables, so that it is on a real disk and
-/// not a `tmpfs`. Otherwise it is under the current directory.
+/// If this program is inside a Cargo target directory, the data goes next to the program, so that
+/// the data is on a real disk and not on a `tmpfs`. Otherwise, the data goes under the current
+/// directory.
 ///
 /// # Errors
 /// Returns an error if the directory cannot be created.
@@ -112,8 +113,10 @@ fn is_cargo_package_var(variable: &OsStr) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns the Cargo target directory that contains `directory`, if any. Detects it by Cargo's lock
-/// file, because Cargo tags a target directory only if it created it.
+/// Returns the parent of `directory` if that parent is a Cargo target directory.
+///
+/// This function looks for Cargo's lock file in `directory`. Cargo's `CACHEDIR.TAG` file would be
+/// unreliable, because Cargo writes the tag only in target directories that Cargo created itself.
 fn target_directory(directory: &Path) -> Option<&Path> {
     directory.parent().filter(|_| directory.join(".cargo-lock").is_file())
 }
@@ -154,8 +157,8 @@ mod tests {
         assert!(target_directory(&directory).is_some(), "{}", directory.display());
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(target_directory(dir.path()), None);
-        // If there is no source tree to build from, `find_or_build` returns the existing binary in
-        // the directory. It fails if that binary is missing.
+        // Without a source tree, `find_or_build` cannot build the binary. So the call must fail
+        // while the directory has no binary, and must return the binary once the file exists.
         let missing_manifest = dir.path().join("Cargo.toml");
         let error = find_or_build(dir.path(), &missing_manifest).unwrap_err();
         assert!(error.to_string().contains("--bin"), "{error}");

@@ -1,9 +1,12 @@
-//! The history of a run: all operations, ordered by a single monotonic clock.
+//! The history of a test run: all operations, ordered by a single monotonic clock.
 //!
 //! Every operation starts with [`Phase::Invoke`] and completes with at most one of [`Phase::Ok`],
-//! [`Phase::Fail`] (did not take effect) and [`Phase::Unknown`] (may have taken effect). An
-//! operation that never completes counts as unknown. Deliveries and skipped ranges have no
-//! invocation. They belong to a *read*, which has one.
+//! [`Phase::Fail`] (did not take effect) and [`Phase::Unknown`] (may have taken effect). If an
+//! operation never completes, its outcome counts as unknown.
+//!
+//! Message deliveries and notices of skipped sequence numbers have no start event of their own.
+//! They are part of a *read*, which is one session of reading a mailbox. The read has a start
+//! event.
 
 use std::{
     io::Write,
@@ -63,7 +66,8 @@ pub enum Operation {
         /// The message that was sent.
         message: MessageNumber,
     },
-    /// A recipient started (invoke) or finished reading its mailbox.
+    /// A recipient started or finished a session of reading its mailbox. The event's phase is
+    /// `Invoke` for the start.
     Read {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
@@ -74,24 +78,27 @@ pub enum Operation {
     Deliver {
         /// The mailbox that the message was read from.
         mailbox: MailboxNumber,
-        /// The read that returned the message.
+        /// The id of the session (a WebSocket connection or a REST request) in which the recipient
+        /// received the message.
         read_id: ReadId,
         /// The priority that the relay reported, from 0 to 3.
         priority: u8,
         /// The sequence number that the relay reported.
         seq: u64,
-        /// The number of the received message, or `None` if this test run did not generate the
-        /// message's id.
+        /// The number of the received message. `None` if the message has an id that this test run
+        /// did not generate.
         message: Option<MessageNumber>,
         /// Whether the received message has the same content and sender as the message that was
         /// sent.
         integrity: Integrity,
     },
-    /// The relay reported a range of sequence numbers that it will never deliver (always *ok*).
+    /// The relay told a recipient that it will never deliver the messages in a range of sequence
+    /// numbers. This event is always recorded as successful.
     Skipped {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
-        /// The read that reported the range.
+        /// The id of the session (a WebSocket connection or a REST request) in which the relay
+        /// reported the skipped sequence numbers.
         read_id: ReadId,
         /// The message priority, from 0 to 3.
         priority: u8,
@@ -100,14 +107,16 @@ pub enum Operation {
         /// The last sequence number in the range that the relay will never deliver.
         to: u64,
     },
-    /// A recipient acknowledged messages. *Ok* means that the relay confirmed the request.
+    /// A recipient acknowledged messages. The outcome is `Ok` if the relay confirmed the
+    /// acknowledgement.
     Acknowledge {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
         /// The acknowledged messages.
         messages: Vec<MessageNumber>,
     },
-    /// The final read of a mailbox, after the cluster has settled (always *ok*).
+    /// The test read a mailbox for the last time, to check that the mailbox is empty at the end of
+    /// the run. This event is always recorded as successful.
     FinalRead {
         /// The mailbox that was read.
         mailbox: MailboxNumber,
@@ -163,9 +172,11 @@ pub enum Operation {
         /// The node that received the request.
         node: u16,
     },
-    /// An operator created an invitation through the admin API. Each invitation is a separate
-    /// replicated record (an entity). It sends a message to the list of invitations when it is
-    /// created and when it expires.
+    /// An operator created an invitation through the admin API.
+    ///
+    /// The cluster stores each invitation as a separate replicated record. That record sends an
+    /// internal message to the list of invitations when the invitation is created and when it
+    /// expires.
     Invite {
         /// The number that identifies the invitation within the test run.
         invitation: u32,
@@ -189,11 +200,11 @@ pub enum Operation {
     /// The test read the final message credits of an account, after the cluster had recovered from
     /// all faults. This event is always recorded as successful.
     Balance(Balance),
-    /// A node reported the groups for which it acts as leader (always *ok*).
+    /// A node reported which Raft groups it leads. This event is always recorded as successful.
     Leadership {
         /// The node that responded.
         node: u16,
-        /// The time at which the request was sent, on the same clock as `at`.
+        /// The time at which the status request was sent, measured from the start of the test run.
         requested_at: Duration,
         /// The groups that the node leads, as `(group, term)` pairs.
         groups: Vec<(u32, u64)>,
@@ -209,8 +220,9 @@ pub enum Operation {
         /// The distinct sets of voters among all groups.
         voters: Vec<Vec<u16>>,
     },
-    /// The test read a replica's state after all replicas had applied the whole Raft log. This
-    /// event is always recorded as successful.
+    /// The test read the state of one replica in order to compare it with the other replicas. This
+    /// happens after all replicas have applied the whole Raft log. This event is always recorded as
+    /// successful.
     Replica {
         /// The node that hosts the replica.
         node: u16,
@@ -228,7 +240,7 @@ pub enum Operation {
         #[serde(default)]
         missing_blobs: u64,
     },
-    /// A sample of a node's resource usage (always *ok*).
+    /// The test measured a node's resource usage. This event is always recorded as successful.
     Resources {
         /// The sampled node.
         node: u16,
@@ -241,17 +253,20 @@ pub enum Operation {
         /// The number of threads.
         threads: u64,
     },
-    /// A node logged an error that needs attention (always *ok*).
+    /// The test found an error or a panic in a node's log. This event is always recorded as
+    /// successful.
     ErrorLogged {
         /// The node that wrote the log.
         node: u16,
         /// The log line.
         line: String,
-        /// The profile's `expected-errors` entry that matches the line, if any.
+        /// The reason why this error is expected, such as the reason given in the fault profile's
+        /// `expected-errors`. `None` if the error is unexpected.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected: Option<String>,
     },
-    /// A node's entire log was scanned for errors (always *ok*).
+    /// The test searched a node's entire log for errors. This event is always recorded as
+    /// successful.
     LogScanned {
         /// The node that wrote the log.
         node: u16,
@@ -401,8 +416,9 @@ impl Recorder {
         events.push(Event { at, process, phase, operation });
     }
 
-    /// Returns `true` if the history is so long that the run should end. Enough capacity remains
-    /// for the final reads.
+    /// Returns `true` if the history is close to its maximum number of events, so the test run
+    /// should end. At that point, there is still room for the events that check the mailboxes at
+    /// the end.
     pub fn is_nearly_full(&self) -> bool {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.len() >= self.max_events / 8 * 7

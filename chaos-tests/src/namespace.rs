@@ -33,8 +33,10 @@ pub fn enter() -> Result<()> {
     enter_with_args(NET_UNSHARE_ARGS)
 }
 
-/// Re-executes the program in a private mount namespace and a private network namespace. Like
-/// [`enter`], it returns successfully only if the process is already inside.
+/// Re-executes the program in a private mount namespace and a private network namespace.
+///
+/// Like [`enter`], this function replaces the current process. It returns `Ok` only when the
+/// process is already inside the namespaces.
 ///
 /// # Errors
 /// Returns an error if the process is not root or the namespaces cannot be set up.

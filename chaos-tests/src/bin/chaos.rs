@@ -34,8 +34,9 @@ const INJECTED_BUGS: [&str; 3] = ["ack-before-sync", "no-fence", "acknowledgemen
 
 /// Inject faults into a cluster under load and check its safety and availability.
 ///
-/// Exit status: 0 valid, 1 invalid, 2 unknown (too little evidence; never counts as a pass), 3 the
-/// run itself failed.
+/// The exit status is 0 if all checks passed, and 1 if the cluster violated a guarantee. It is 2 if
+/// the run produced too little evidence, which never counts as a pass. It is 3 if the test itself
+/// could not run.
 #[derive(Debug, Parser)]
 #[command(name = "chaos", version, max_term_width = 100)]
 struct Cli {
@@ -50,14 +51,15 @@ enum Command {
     /// Check a recorded history again
     #[command(alias = "judge")]
     Check {
-        /// Directory of a run, or its history.jsonl file
+        /// Output directory of an earlier test run, or the history.jsonl file in that directory
         #[arg(value_name = "PATH")]
         path: PathBuf,
-        /// Profile that the history was recorded with
+        /// Fault profile that the earlier test run used
         #[arg(long)]
         profile: String,
     },
-    /// Test the checkers: enable each injected bug in turn and expect an invalid verdict
+    /// Test the checkers: enable deliberate bugs in the nodes, one at a time, and verify that the
+    /// checkers detect each bug
     #[command(alias = "mutants")]
     InjectedBugs {
         /// A node binary built with `--features injected-bugs`
@@ -108,8 +110,8 @@ struct CommonArgs {
     /// Name of a built-in profile, or path to a TOML file
     #[arg(long, default_value = "standard")]
     profile: String,
-    /// Random seed that determines the targets and timing of faults. Always printed [default:
-    /// random]
+    /// Random seed that determines the targets and timing of faults. The seed is always printed
+    /// [default: random]
     #[arg(long)]
     seed: Option<u64>,
     /// Duration of fault injection in minutes. The run is extended if needed, so that every fault

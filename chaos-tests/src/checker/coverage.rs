@@ -8,8 +8,9 @@ use super::{
 use crate::history::{History, Operation, Phase};
 
 /// Checks that each required fault took effect, and that faults affected both a leader and a
-/// follower. A missing fault makes the result inconclusive, not invalid. The result counts the
-/// faults that took effect.
+/// follower. A missing fault makes the result inconclusive, not invalid.
+///
+/// The result's `checked_count` is the number of faults that took effect.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
     let mut result = CheckResult::new("coverage");
     let mut installed: Vec<(&str, &Vec<_>)> = Vec::new();

@@ -14,7 +14,8 @@ pub struct RequiredFault {
     pub min_count: u32,
 }
 
-/// The limits and fault coverage that a run is checked against.
+/// The requirements that a test run must meet to pass: limits on downtime and memory, and the
+/// faults that must take effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expectation {
     /// The number of nodes. The cluster must stay available while a majority of them is up.
@@ -23,11 +24,12 @@ pub struct Expectation {
     pub window: Duration,
     /// The longest downtime allowed for any mailbox.
     pub max_downtime: Duration,
-    /// The extra memory in bytes that a node may use at the end of a test run. The limit is this
-    /// value plus twice the memory used before the first fault.
+    /// The allowance in bytes for a node's memory growth during a test run. At the end of the run,
+    /// a node may use twice as much memory as before the first fault, plus this allowance.
     pub memory_slack: u64,
-    /// Whether a test run is inconclusive if any check found no events to examine. It is `true` for
-    /// runs of a full fault profile, and `false` for tests of a single scenario.
+    /// Whether every check must find events to examine. If so, a check without events makes the
+    /// test run inconclusive. This is `true` for runs of a full fault profile, and `false` for
+    /// tests of a single scenario.
     pub require_all_checks: bool,
     /// The faults that must take effect during the test run, each with a minimum count.
     pub required_faults: Vec<RequiredFault>,

@@ -3,8 +3,10 @@
 use super::verdict::{Anomaly, CheckResult};
 use crate::history::{History, Operation};
 
-/// Checks that every error or panic in the nodes' logs is one that the fault profile expects. The
-/// result counts the scanned log lines.
+/// Checks that the nodes' logs contain no errors or panics, except those that the fault profile
+/// expects.
+///
+/// The result's `checked_count` is the number of scanned log lines.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("logs");
     for event in &history.events {

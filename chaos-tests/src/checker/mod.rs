@@ -71,12 +71,13 @@ pub fn has_permanent_anomaly(history: &History) -> bool {
 
 /// Runs all checks on a history and returns the verdict.
 ///
-/// The total-queue, order, duplicates and liveness checks are always included. The others are
-/// included if they had something to examine or if `expectation` requires all checks.
+/// The verdict always includes the checks for lost messages, message order, duplicates and
+/// downtime. It includes each other check only if that check found events to examine, or if
+/// `expectation` requires all checks.
 pub fn check(history: &History, expectation: &Expectation) -> Verdict {
     let (liveness, downtimes) = availability::liveness::check(history, expectation);
-    // Restoring a backup may lose the writes made after the backup started. Treat the outcome of
-    // those writes as unknown.
+    // Restoring a backup may lose the writes that were made after the backup started. So mark the
+    // outcome of those writes as unknown, to keep the checks from reporting them as lost.
     let adjusted = &restore_window::mark_indeterminate(history);
     let mut checks = vec![
         safety::total_queue::check(adjusted),

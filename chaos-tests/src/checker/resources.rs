@@ -6,8 +6,8 @@ use super::{
 };
 use crate::history::{History, Operation, SamplePoint};
 
-/// The factor by which a node's memory use may grow after the first fault. Some growth is normal,
-/// because allocators keep freed memory.
+/// The factor by which a node's memory use may grow, compared with its use before the first fault.
+/// Some growth is normal, because allocators keep freed memory.
 const MEMORY_GROWTH_FACTOR: u64 = 2;
 /// The allowed increase in file descriptors, for new log segments and short-lived connections.
 const FD_SLACK: u64 = 64;
@@ -26,12 +26,14 @@ pub struct ResourceUsage {
     pub threads: u64,
 }
 
-/// The maximum resource usage allowed for a node after the cluster has settled.
+/// The maximum resource usage allowed for a node at the end of a test run, after the cluster has
+/// recovered from all faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageLimits(ResourceUsage);
 
 impl UsageLimits {
-    /// Computes resource limits from the highest usage on any node before the first fault.
+    /// Computes the resource limits for the end of a test run. The limits are based on the highest
+    /// usage in `baseline`, which holds each node's usage before the first fault.
     ///
     /// `memory_slack` is extra memory for caches that fill over time (see
     /// [`Expectation::memory_slack`]). Returns `None` if `baseline` is empty.
@@ -60,8 +62,10 @@ impl UsageLimits {
     }
 }
 
-/// Checks each node's final resource usage against limits derived from the usage before the first
-/// fault. Counts checked nodes.
+/// Checks that each node's resource usage at the end of a test run is within the limits. The limits
+/// are derived from the usage before the first fault.
+///
+/// The result's `checked_count` is the number of checked nodes.
 pub fn check(history: &History, expectation: &Expectation) -> CheckResult {
     let mut result = CheckResult::new("resources");
     let (mut baseline, mut after) = (Vec::new(), Vec::new());

@@ -1,11 +1,13 @@
-//! Adjusts a history for restores, which may lose writes confirmed after the backup started.
+//! Adjusts the history of a test run in which the cluster was restored from a backup. A restore may
+//! lose writes that were confirmed after the backup started, so the checks must not expect those
+//! writes.
 
 use std::borrow::Cow;
 
 use crate::history::{Fault, History, Operation, Phase};
 
-/// Returns the history with some outcomes changed to unknown: those of all writes between the start
-/// of a backup and the restore of that backup.
+/// Returns the history, with the outcome changed to unknown for every write that a restore may have
+/// lost. These are the writes between the start of a backup and the restore from that backup.
 pub(super) fn mark_indeterminate(history: &History) -> Cow<'_, History> {
     let (mut backup_start, mut windows) = (None, Vec::new());
     for (index, event) in history.events.iter().enumerate() {
@@ -82,8 +84,9 @@ mod tests {
     fn restore_may_undo_only_writes_after_backup() {
         const NEW_EPOCH: u64 = 1 << 32;
         assert_eq!(anomalies_after_restore(&[], &[(1, 10), (2, 11), (NEW_EPOCH + 3, 13)]), []);
-        // The checkers must allow a second delivery after a restore in two cases: the message was
-        // acknowledged after the backup, or its sender sent it again.
+        // After a restore, the checkers must allow a message to be delivered again in two cases. In
+        // the first case, the message was acknowledged after the backup. In the second case, its
+        // sender sent it again.
         assert_eq!(
             anomalies_after_restore(
                 &[10, 11, 12],

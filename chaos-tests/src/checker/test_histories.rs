@@ -1,4 +1,5 @@
-//! Hand-written histories for testing the checkers, and helpers that mutate them into invalid ones.
+//! Hand-written histories of test runs, for unit tests of the checkers. Also contains helpers that
+//! change a valid history into an invalid one.
 
 use std::time::Duration;
 
@@ -111,8 +112,10 @@ pub(crate) fn delivery(
     }
 }
 
-/// Returns a valid history with 2 mailboxes and 2 priorities. It includes a redelivery, a skipped
-/// range and 2 sends with unknown outcome, of which only one is delivered.
+/// Returns a history that passes the checks, with 2 mailboxes and 2 priorities.
+///
+/// The history includes a redelivered message and a range of skipped sequence numbers. It also
+/// includes 2 sent messages with an unknown outcome, and only one of these 2 is delivered.
 pub(crate) fn valid_history() -> History {
     let mut builder = HistoryBuilder::default();
     builder.send_ok(A, 1, 10).send_ok(A, 1, 11).send_ok(A, 3, 12).send_ok(B, 1, 20);

@@ -1,4 +1,5 @@
-//! The results of checking a history: anomalies, coverage gaps and the overall verdict.
+//! The results of checking a test run: the violations found, the reasons why a check is
+//! inconclusive, and the overall verdict.
 
 use std::{fmt, time::Duration};
 
@@ -23,7 +24,8 @@ pub enum Anomaly {
         /// The lost message.
         message: MessageNumber,
     },
-    /// A message was redelivered in a read that started after its acknowledgement was confirmed.
+    /// A recipient received an acknowledged message again. This happened in a session that started
+    /// after the relay had confirmed the acknowledgement.
     RedeliveredAfterAck {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -80,8 +82,8 @@ pub enum Anomaly {
         /// The reused sequence number.
         seq: u64,
     },
-    /// A sequence number was delivered although an earlier one was neither delivered nor reported
-    /// as skipped.
+    /// A mailbox delivered a message while a lower sequence number was still missing. The relay had
+    /// not reported the missing number as skipped.
     Gap {
         /// The affected mailbox.
         mailbox: MailboxNumber,
@@ -116,14 +118,16 @@ pub enum Anomaly {
         /// later message was sent.
         accepted_before: u64,
     },
-    /// Messages were still pending after the recipient had acknowledged everything.
+    /// A mailbox still contained messages at the end of the test run, although its recipient had
+    /// acknowledged all received messages.
     NotDrained {
         /// The affected mailbox.
         mailbox: MailboxNumber,
         /// The number of pending messages.
         pending: u64,
     },
-    /// A mailbox accepted no messages for longer than the downtime limit.
+    /// After a fault, the relay stopped accepting messages for a mailbox, and this lasted longer
+    /// than the allowed downtime.
     Stalled {
         /// The mailbox with the longest downtime.
         mailbox: MailboxNumber,
@@ -161,8 +165,9 @@ pub enum Anomaly {
         /// The number of times that the invitation is listed.
         count: usize,
     },
-    /// The message credits that an account spent do not match its refunds. This means that a
-    /// transfer of credits inside the cluster was lost or duplicated.
+    /// An account's refunds do not match the message credits that it spent, although the test
+    /// expects every spent credit to be refunded. This means that a transfer of credits inside the
+    /// cluster was lost or duplicated.
     BalanceMismatch {
         /// The account's final balance.
         #[serde(flatten)]
@@ -188,7 +193,8 @@ pub enum Anomaly {
         node: u16,
         /// The time at which the status was requested.
         requested_at: Duration,
-        /// The id of the node whose loss would have left a Raft group without a quorum.
+        /// The id of a node that the cluster depended on: without this node, a Raft group would
+        /// have had no quorum.
         critical: u16,
     },
     /// Two replicas of the same group have different state.
@@ -255,7 +261,8 @@ pub enum CoverageGap {
         /// The reason why the first unsuccessful injection failed.
         reason: Option<String>,
     },
-    /// No fault affected a node in the given role.
+    /// The test run never injected a fault into a node with the given Raft role (leader or
+    /// follower).
     RoleNotTargeted {
         /// The Raft role: `leader` or `follower`.
         role: &'static str,
@@ -408,8 +415,9 @@ impl Verdict {
         self.validity() == Validity::Valid
     }
 
-    /// Returns `true` if a safety check found a violation. Availability, log and resource checks
-    /// are ignored, because a slow machine can make them fail.
+    /// Returns `true` if a safety check found a violation. This method ignores the checks for
+    /// availability, logged errors and resource usage, because a slow machine can make those checks
+    /// fail.
     pub fn has_safety_violation(&self) -> bool {
         let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
         failed.any(|check| !["liveness", "completion", "logs", "resources"].contains(&check.name))

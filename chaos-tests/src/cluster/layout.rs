@@ -29,11 +29,12 @@ pub(super) const PORT_COUNT: u16 = 4;
 /// loopback.
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// TOML values for the `[limits]` section that disable the limits on new devices and on each IP
-/// address. Tests need this, because all their clients are new and share one address.
+/// TOML values for the `[limits]` section that disable the limits on new devices and the limits per
+/// IP address. Tests must disable these limits, because all test clients are new and share one
+/// address.
 ///
-/// The generated configuration uses the key names of release 0.2. Upgrade scenarios give the same
-/// file to a 0.2 binary, which rejects newer names.
+/// The keys have the names that release 0.2 used. The reason is that upgrade tests give the same
+/// configuration file to a 0.2 binary, which rejects newer names.
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),

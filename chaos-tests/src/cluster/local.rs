@@ -44,14 +44,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variable that, if set, keeps the data directory of every run.
 const KEEP_DATA_ENV_VAR: &str = "HELIOGRAPH_CHAOS_KEEP";
 
-/// The maximum number of concurrent clusters in one test process. A cluster spends half its time
-/// waiting for faults and restarts. More clusters would distort each other's timing on 2 cores.
+/// The maximum number of clusters that run at the same time in one test process. Two fit on a
+/// 2-core machine, because a cluster spends half its time waiting for faults and restarts. More
+/// clusters would slow each other down.
 const MAX_CONCURRENT_CLUSTERS: usize = 2;
 static CLUSTER_PERMITS: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(MAX_CONCURRENT_CLUSTERS)));
 
-/// Settings for nodes in tests with disk faults. They make log segments small, and checkpoints and
-/// snapshots frequent. Even a short test then creates new segments, checkpoints and snapshots.
+/// Settings for nodes in tests with disk faults. The settings make log segments small, and make
+/// checkpoints and snapshots frequent, so that even a short test creates all three.
 const FAULTY_DISK_SETTINGS: [(&str, &str); 4] = [
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "2s"),
@@ -448,7 +449,8 @@ impl LocalCluster {
         self.running.get(&id).with_context(|| format!("node {id} is not running"))?.signal(signal)
     }
 
-    /// Saves the node logs when the cluster is dropped, which otherwise happens only after a panic.
+    /// Makes the cluster save the node logs when it is dropped. By default, the logs are saved only
+    /// after a panic.
     pub fn keep_logs(&mut self) {
         self.keep_logs = true;
     }

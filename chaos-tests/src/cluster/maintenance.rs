@@ -9,27 +9,30 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{LocalCluster, layout::ClusterLayout, metric_sum};
 use crate::wire::RestClient;
 
-/// Maximum time for a CLI command or a certificate renewal. Nodes check their certificates at least
-/// once a minute. A renewal takes two such checks: one to load the certificates and one to renew
-/// them.
+/// Maximum time for a CLI command or a certificate renewal. It exceeds 2 minutes, because nodes may
+/// check their certificates only once a minute, and a renewal needs two checks. The first check
+/// loads the certificates, and the second renews them.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 /// The interval between polls. It stays well within the admin API's limit of 20 requests per
 /// second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The lifetime in days of a test certificate that nodes should renew immediately. It is less than
-/// a third of the normal 397 days, so renewal is due. It is more than a month, so nodes log no
-/// expiry warnings.
+/// The lifetime in days of a test certificate that nodes should renew immediately.
+///
+/// Renewal is due because this lifetime is less than a third of the normal 397 days. The lifetime
+/// is still longer than a month, so that nodes log no expiry warnings.
 const RENEWAL_DUE_DAYS: &str = "60";
-/// The number of seconds by which a renewed certificate may expire earlier than the original
-/// certificate. This can happen because lifetimes are counted in whole days.
+/// The tolerance in seconds for comparing the expiry times of a renewed certificate and the
+/// original certificate. The renewed certificate may expire slightly earlier, because lifetimes are
+/// counted in whole days.
 const EXPIRY_TOLERANCE_SECS: f64 = 2.0 * 86_400.0;
 /// The metric that reports when a node's peer certificate expires.
 const PEER_CERT_EXPIRY_METRIC: &str =
     r#"heliograph_node_certificate_expiry_time_seconds{certificate="peer"}"#;
 
 impl LocalCluster {
-    /// Drains node `id`, restarts it and waits until the cluster is healthy. Returns the number of
-    /// groups that the node led before the drain.
+    /// Drains node `id`, which moves its Raft leaderships and clients to other nodes. Then restarts
+    /// the node and waits until the cluster is healthy. Returns the number of Raft groups that the
+    /// node led before the drain.
     ///
     /// # Errors
     /// Returns an error if the node still leads a group after the drain, or does not recover.
@@ -47,8 +50,9 @@ impl LocalCluster {
 
     /// Triggers automatic certificate renewal on all nodes, and returns the number of nodes.
     ///
-    /// Installs certificates that are due for renewal and gives the cluster their certificate
-    /// authority. Then waits until every node uses a certificate that it has renewed itself.
+    /// This method first installs certificates that expire soon. It then gives the certificate
+    /// authority to the cluster, so that the nodes can sign new certificates. Finally, it waits
+    /// until every node has renewed its own certificate.
     ///
     /// # Errors
     /// Returns an error if a command fails or a node does not renew its certificate in time.
@@ -63,9 +67,9 @@ impl LocalCluster {
         run_with_timeout(sign).await?;
         let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
         cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
-        // Remove the certificate authority and add it again, because such a change makes nodes
-        // check their certificates immediately. The cluster may have started with release 0.2, so
-        // use flags that both 0.2 and the current release accept.
+        // Remove the certificate authority from the cluster and add it again. This change makes the
+        // nodes check their certificates immediately. The flags used here work in both release 0.2
+        // and the current release, because the cluster may have started with 0.2.
         self.run_cluster_command(&["certificates", "--forget"]).await?;
         self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
         let deadline = Instant::now() + OPERATION_TIMEOUT;

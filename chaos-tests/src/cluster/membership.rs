@@ -10,10 +10,12 @@ use tokio::time::{Instant, sleep};
 use super::{LocalCluster, StatusSummary, layout::ClusterLayout};
 use crate::wire::{JsonResponse, RestClient, WireError};
 
-/// The timeout of an admin request. It allows for an election in progress.
+/// The timeout of an admin request. It is long enough for a Raft election to finish during the
+/// request.
 const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time to wait for the next replica to move. The cluster abandons a step that has no
-/// quorum after 10 s. The total time depends on the number of replicas.
+/// Maximum time to wait for the next replica to move to another node. The limit applies to each
+/// move, because the total time depends on the number of replicas. It exceeds the 10 s after which
+/// the cluster abandons a step of a move that has no quorum.
 const REPLICA_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between polls. It stays well within the admin API's limit of 20 requests per
 /// second.

@@ -4,8 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::faults::Impairment;
 
-/// Maximum time for a node to become ready before the test fails. A debug build on a busy machine
-/// needs much of it.
+/// Maximum time for a node to become ready before the test fails. The limit is high, because a
+/// debug build starts slowly on a busy machine.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The configuration of a local cluster.
@@ -63,7 +63,8 @@ pub enum PeerNetwork {
 pub enum ClockMode {
     /// Nodes use the real wall clock, so clock faults cannot be injected.
     Real,
-    /// Nodes read the wall clock through libfaketime.
+    /// Nodes read the wall clock through the libfaketime library, so the test can make their clocks
+    /// jump.
     Faulty,
 }
 

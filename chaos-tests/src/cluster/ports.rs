@@ -14,7 +14,8 @@ use crate::address::{MAX_NODES, node_ip};
 const FIRST_PORT: u16 = 12_000;
 /// The number of ports in a block, which is more than a node needs.
 const BLOCK_SIZE: u16 = 16;
-/// The number of blocks. They end at port 20,000, where the range of `heliograph dev` starts.
+/// The number of port blocks that test clusters can reserve. The last block ends below port 20,000,
+/// because `heliograph dev` uses the ports from there on.
 const BLOCK_COUNT: u16 = 500;
 
 /// A block of free ports. A file lock keeps other test processes from using it.

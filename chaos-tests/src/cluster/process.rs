@@ -110,8 +110,8 @@ impl Process {
         Ok(())
     }
 
-    /// Returns the exit status. Returns `None` if the process is still running, was killed by a
-    /// signal or is not our child.
+    /// Returns the process's exit status. Returns `None` if the process is still running, was
+    /// killed by a signal, or is not a direct child of this program.
     pub(super) fn exit_code(&mut self) -> Option<i32> {
         let (child, _) = self.child.as_mut()?;
         child.try_wait().ok()??.code()
@@ -125,9 +125,10 @@ impl Process {
     /// Kills the process and its children, and reaps it if it is our child.
     pub(super) fn kill_tree(&mut self) {
         for pid in child_pids(self.pid) {
-            // List the children again after opening the pidfd, to confirm that the pidfd refers to
-            // the child and not to an unrelated process. A child's process id cannot be reused
-            // until its parent reaps it. The parent is killed after its children.
+            // The child's process id could have been reused by an unrelated process before the
+            // pidfd was opened. So list the children again, and send the signal only if the id is
+            // still a child. This works because an id cannot be reused until the parent reaps the
+            // child, and the parent is killed last.
             if let Ok(pidfd) = open_pidfd(pid)
                 && child_pids(self.pid).contains(&pid)
             {

@@ -11,14 +11,16 @@ use crate::wire::RestClient;
 
 /// Maximum time for replicas to catch up after traffic has stopped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval between polls of the applied-entries gauge, which is updated every 500 ms.
+/// The interval between polls of the metric that counts a node's applied log entries. Nodes update
+/// that metric every 500 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum time for nodes to scrub all data on their disks.
+/// Maximum time for nodes to verify the checksums of all data on their disks (a scrub pass).
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout of one `/metrics` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of consecutive polls in which each node's count of applied log entries must stay the
-/// same. The polls must span more than 500 ms, which is how often nodes update that metric.
+/// A node counts as caught up only if its number of applied log entries stays the same for this
+/// many consecutive polls. Together, the polls must take more than 500 ms, because nodes update
+/// that metric only every 500 ms.
 const REQUIRED_STABLE_POLLS: u32 = 6;
 /// The number of replicas of each group.
 const REPLICATION_FACTOR: usize = 3;
@@ -36,7 +38,8 @@ pub struct ReplicaDigest {
     pub applied_index: u64,
     /// The digest of the replica's devices and mailboxes.
     pub digest: String,
-    /// The number of blobs that the replica references. Older builds may omit it.
+    /// The number of blobs (large data stored outside the Raft log) that the replica refers to. It
+    /// is 0 if an older build does not report this number.
     #[serde(default)]
     pub blobs: u64,
     /// The number of blobs (large data stored outside the Raft log) that the replica refers to, but
@@ -50,9 +53,11 @@ pub struct ReplicaDigest {
 /// if a replica was behind the others when its node stopped.
 const MAX_READ_ATTEMPTS: usize = 3;
 
-/// Returns `true` if some replicas of a Raft group have different digests, and lag can explain
-/// every difference. Replicas that differ at the same applied index have diverged, so the result is
-/// then `false`.
+/// Returns `true` if replicas of a Raft group have different digests only because some replicas are
+/// behind.
+///
+/// Returns `false` if all digests match. Also returns `false` if two replicas differ at the same
+/// applied index, because those replicas have diverged.
 fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     let pairs = replicas.iter().enumerate().flat_map(|(index, (_, replica))| {
         replicas[index + 1..].iter().map(move |(_, other)| (replica, other))
@@ -66,9 +71,9 @@ fn differs_only_by_lag(replicas: &[(u16, ReplicaDigest)]) -> bool {
     !differing.is_empty() && differing.iter().all(is_lagging)
 }
 
-/// Returns the Raft groups whose state should be read from disk again. In these groups, a replica
-/// was behind the others or lacked blobs (large data stored outside the Raft log). A running
-/// replica fetches missing blobs within about 2 s.
+/// Returns the Raft groups whose state should be read from disk again, because a replica was behind
+/// the others or lacked blobs (large data stored outside the Raft log). Both conditions can be
+/// temporary. For example, a running replica fetches missing blobs within about 2 s.
 fn groups_to_reread(replicas: &[(u16, ReplicaDigest)]) -> Vec<u32> {
     let mut groups: BTreeMap<u32, Vec<(u16, ReplicaDigest)>> = BTreeMap::new();
     for entry in replicas {
@@ -135,8 +140,8 @@ impl LocalCluster {
         for node in self.nodes().iter().filter(|node| nodes.contains(&node.id)) {
             let mut client = self.endpoint(node).rest_client(None);
             let (mut finished_passes, mut age) = (0, 0.0);
-            // Wait until 2 scrub passes have finished. The current pass started before this call,
-            // so it may have missed recent corruption.
+            // Wait until the node has verified all its data twice. One pass is not enough, because
+            // the current pass started before this call and may have missed recent corruption.
             while finished_passes < 2 {
                 ensure!(
                     Instant::now() < deadline,
@@ -198,8 +203,9 @@ impl LocalCluster {
             // not receive it. Restart the nodes so that those replicas catch up.
             let ids = self.ids();
             self.start_nodes(&ids).await?;
-            // Keep the digests of the Raft groups that were already consistent. With many groups,
-            // some are always writing, so a single read would never find all of them consistent.
+            // Keep the digests of the Raft groups whose replicas already matched, and read only the
+            // other groups again. In a cluster with many groups, some group is always writing. So
+            // the replicas of all groups would never match in the same attempt.
             replicas.retain(|(_, replica)| !pending_groups.contains(&replica.group));
             let reread = self.stop_and_read().await?.into_iter();
             replicas.extend(reread.filter(|(_, replica)| pending_groups.contains(&replica.group)));
@@ -209,9 +215,9 @@ impl LocalCluster {
 
     async fn stop_and_read(&mut self) -> Result<Vec<(u16, ReplicaDigest)>> {
         let caught_up = self.wait_caught_up().await;
-        // If nodes host different Raft groups, `wait_caught_up` can only show that the cluster is
-        // idle. Ignore its failure in that case, because after a long run a timer may add a log
-        // entry every second.
+        // If the nodes host different Raft groups, `wait_caught_up` succeeds only when the cluster
+        // is idle. After a long run, the cluster may never be idle, because a timer may add a log
+        // entry every second. So require success only if every node hosts every group.
         if self.nodes().len() <= REPLICATION_FACTOR {
             caught_up?;
         }

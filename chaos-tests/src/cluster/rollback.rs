@@ -12,10 +12,11 @@ use tokio::time::sleep;
 use super::{LocalCluster, metric_sum};
 
 /// The time for which a node keeps running after its disk is copied and before the copy is
-/// restored. Peers learn how far the node has progressed about once a second, and need that to
-/// detect the rollback.
+/// restored. The peers can detect the rollback only if they have learned about the node's newer
+/// progress, and they get that information about once a second.
 const RUN_TIME: Duration = Duration::from_secs(3);
-/// Maximum time to re-seed all replicas of a node under traffic.
+/// Maximum time for a node to copy all its replicas again from the leaders, while clients are
+/// sending messages.
 const RESEED_TIMEOUT: Duration = Duration::from_secs(150);
 const ROLLBACKS_METRIC: &str = "heliograph_cluster_disk_rollbacks_total";
 
@@ -43,7 +44,8 @@ impl LocalCluster {
         copy_dir(&self.snapshot_dir(id), &self.node(id)?.data_dir)
     }
 
-    /// Rolls the disk of node `id` back by a few seconds, and waits until the node is re-seeded.
+    /// Restores the disk of node `id` from a copy that is a few seconds old. Then waits until the
+    /// node has copied its data again from the other nodes.
     ///
     /// # Errors
     /// Fails if the node does not notice the rollback or the cluster does not recover in time.

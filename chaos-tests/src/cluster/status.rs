@@ -11,8 +11,9 @@ use crate::{clock::unix_seconds, history::NodeRoles, wire::RestClient};
 
 /// The timeout of a status request. The node itself waits up to 2 s for its peers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The allowed deviation of a node's clock from the injected offset, in seconds. The offset is
-/// reloaded once a second, and responses take time.
+/// The allowed difference in seconds between a node's observed clock offset and the injected
+/// offset. Some difference is normal, because the node reloads the offset only once a second, and
+/// because responses take time.
 const CLOCK_TOLERANCE_SECS: i64 = 5;
 
 /// The parts of the cluster status that the tests use.

@@ -190,8 +190,9 @@ mod tests {
             let after = fs::read(&file).unwrap();
             let changed_bytes = before.iter().zip(&after).filter(|(a, b)| a != b).count();
             assert_eq!((changed_bytes, after.len()), (1, before.len()));
-            // A `StalePage` corruption reverts the changed page to its content in the snapshot.
-            // Here that undoes the flipped bit.
+            // A `StalePage` corruption reverts a changed page to its content in the snapshot. The
+            // only changed page is the one with the flipped bit, so the file must return to its
+            // original content.
             let stale =
                 corrupt_file(dir.path(), CorruptionKind::StalePage, &snapshot, &mut rng).unwrap();
             assert!(stale.is_some());

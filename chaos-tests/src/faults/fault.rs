@@ -267,8 +267,9 @@ impl Fault {
         )
     }
 
-    /// Returns `true` if the cluster must be able to complete this action. If the outcome of such
-    /// an action is unknown, the test run fails.
+    /// Returns `true` if this is a recovery action or an operator action, such as an upgrade. The
+    /// cluster must be able to complete such actions, so the test run fails if the outcome is
+    /// unknown.
     pub fn must_succeed(&self) -> bool {
         let is_operation = matches!(
             self,
@@ -347,12 +348,13 @@ impl Fault {
             Self::Replace { node } => QuorumEffect::Up(vec![*node]),
             Self::Partition { cuts, .. } => QuorumEffect::Down(isolated_nodes(nodes, cuts)),
             Self::Heal | Self::HealAll => QuorumEffect::Reconnected,
-            // An upgrade, drain or rollback stops only one node. That node is running again by the
-            // time the action completes.
+            // An upgrade, drain or rollback does not change the quorum. Each stops only one node,
+            // and that node is running again when the action completes.
             Self::Upgrade { .. }
             | Self::Drain { .. }
             | Self::Rollback { .. }
-            // The cluster does not need a node for a quorum while that node is joining or leaving.
+            // A join or a leave does not change the quorum, because the cluster does not depend on
+            // a node that is joining or leaving.
             | Self::Join { .. }
             | Self::Leave { .. }
             | Self::Slow { .. }
@@ -424,8 +426,8 @@ mod tests {
         let bidirectional = |a, b| [(a, b), (b, a)];
         assert_eq!(isolated_nodes(3, &[]), Vec::<u16>::new());
         assert_eq!(isolated_nodes(3, &[bidirectional(1, 2), bidirectional(1, 3)].concat()), [1]);
-        // Node 3 can reach nodes 1 and 2, but the link from node 1 to node 2 is blocked. Blocking
-        // one direction is enough to count one of the two as isolated.
+        // Only the direction from node 1 to node 2 is blocked. That is enough to separate the two
+        // nodes, so node 2 must count as isolated, although it can still reach node 3.
         assert_eq!(isolated_nodes(3, &[(1, 2)]), [2]);
         let halves: Vec<_> =
             [1, 2].iter().flat_map(|a| [3, 4, 5].map(|b| bidirectional(*a, b)).concat()).collect();

@@ -18,8 +18,8 @@ pub struct Impairment {
     pub loss_per_mille: u16,
     /// The delay added to each datagram, in milliseconds.
     pub delay_ms: u32,
-    /// The maximum additional random delay, in milliseconds. Jitter larger than the gap between
-    /// datagrams reorders them.
+    /// The maximum random delay that is added to `delay_ms`, in milliseconds. Datagrams can be
+    /// reordered if this value is larger than the interval between them.
     pub jitter_ms: u32,
     /// The number of datagrams per 1,000 that skip the delay and overtake earlier ones.
     pub reorder_per_mille: u16,

@@ -65,8 +65,9 @@ fn ruleset(drop_rules: &DropRules) -> String {
     let mut rules = String::new();
     for &(from, to) in &drop_rules.links {
         rules += &drop_rule(node_ip(from), node_ip(to));
-        // Traffic between nodes may pass through proxies. So also drop packets from `from` to the
-        // proxy of `to`, and replies from the proxy of `from` to `to`.
+        // Traffic between nodes may pass through proxies, so block that path too. Drop packets that
+        // node `from` sends to the proxy of node `to`. Also drop replies that the proxy of node
+        // `from` sends to node `to`.
         rules += &drop_rule(node_ip(from), proxy_ip(to));
         rules += &drop_rule(proxy_ip(from), node_ip(to));
     }

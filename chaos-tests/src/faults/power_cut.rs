@@ -31,11 +31,12 @@ const RECORD_BYTES: usize = 32;
 pub enum UnsyncedWrites {
     /// The power cut loses every write that was not synced to disk.
     Lost,
-    /// The power cut keeps only the first part of the most recent write, and loses all other
-    /// unsynced writes.
+    /// Only the first part of the most recent write survives the power cut. All other writes that
+    /// were not synced to disk are lost.
     Torn,
-    /// The power cut keeps a random subset of the unsynced pages. For each directory, a random
-    /// choice decides whether changes to its entries since the last sync are kept.
+    /// A random subset of the pages that were not synced to disk survives the power cut. For each
+    /// directory, the unsynced changes to its list of files are randomly either all kept or all
+    /// lost.
     SomePages,
     /// All unsynced writes survive.
     #[serde(alias = "kept")]
@@ -246,7 +247,7 @@ impl PowerCut<'_> {
             let entry = entry?;
             let metadata = entry.metadata()?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // The journal of file activity has no id for a file that the node never wrote to. Use a
+            // The disk fault library has no id for a file that the node never wrote to, so use a
             // placeholder id for such a file.
             let file_id = self.journal.file_ids.get(&metadata.ino()).copied().unwrap_or(u64::MAX);
             result.push(ShadowEntry { file_id, is_dir: metadata.is_dir(), name });
@@ -254,11 +255,12 @@ impl PowerCut<'_> {
         Ok(result)
     }
 
-    /// Writes the content of a file that survives the power cut to `target`.
+    /// Creates `target` with the content that the file `file_id` has after the power cut.
     fn rebuild_file(&mut self, file_id: u64, target: &Path) -> Result<()> {
         let synced = self.disk.shadow_dir.join(file_id.to_string());
-        // Move the copy of the file's synced content into place. This would not work for a file
-        // with several hard links, but nodes create no hard links.
+        // Start with the content that was synced to disk, by renaming the copy that the disk fault
+        // library keeps. Renaming would not work for a file with several hard links, but nodes
+        // create no hard links.
         if synced.exists() {
             fs::rename(&synced, target)?;
         } else {
@@ -268,8 +270,8 @@ impl PowerCut<'_> {
         let size = current_file
             .as_ref()
             .map_or(Ok(0), |file| file.metadata().map(|metadata| metadata.len()))?;
-        // The journal also lists writes to parts of the file that were later truncated. Limit each
-        // written range to the file's current size.
+        // The recorded writes can include parts of the file that were later truncated. So limit
+        // each written range to the file's current size.
         let mut dirty = self.journal.dirty.remove(&file_id).unwrap_or_default();
         dirty.iter_mut().for_each(|(_, end)| *end = size.min(*end));
         dirty.retain(|(start, end)| start < end);

@@ -31,7 +31,8 @@ use crate::address::{node_ip, proxy_ip};
 
 /// The maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM_BYTES: usize = 65_535;
-/// The maximum number of delayed datagrams. Further ones are dropped, as by a full queue.
+/// The maximum number of datagrams that the proxies can delay at the same time. Additional
+/// datagrams are dropped, as they would be by a router with a full queue.
 const MAX_IN_FLIGHT: usize = 4096;
 /// The maximum queuing delay on a bandwidth-limited link. Datagrams that would wait longer are
 /// dropped.
@@ -146,8 +147,8 @@ impl Shared {
         }
         for delay in plan.delays {
             if delay.is_zero() {
-                // Ignore send errors. The socket reports one when an earlier datagram was sent to a
-                // node that is down.
+                // Ignore send errors, because they are expected: the socket reports an error if an
+                // earlier datagram went to a node that is down.
                 let _ = socket.send_to(&bytes, to).await;
                 continue;
             }
@@ -178,8 +179,8 @@ impl UdpProxy {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         let mut next_send_at = Instant::now();
         loop {
-            // Ignore receive errors. The socket reports one when an earlier reply was sent to a
-            // node that is down.
+            // Ignore receive errors, because they are expected: the socket reports an error if an
+            // earlier reply went to a node that is down.
             let Ok((length, peer)) = self.listener.recv_from(&mut buffer).await else { continue };
             let session = match sessions.get(&peer) {
                 Some(session) => session.clone(),
@@ -194,9 +195,11 @@ impl UdpProxy {
         }
     }
 
-    /// Opens the socket that forwards datagrams from `peer` to the node, and spawns a task that
-    /// forwards the replies. Few such sockets are ever opened, because each peer uses one address,
-    /// plus at most one more per restart.
+    /// Opens a socket that forwards datagrams from `peer` to the node, and spawns a task that
+    /// forwards the replies.
+    ///
+    /// The number of these sockets stays small, because a peer changes its address only when it
+    /// restarts.
     async fn open_session(&self, peer: SocketAddr) -> Result<Arc<UdpSocket>> {
         let session = Arc::new(UdpSocket::bind(SocketAddr::new(proxy_ip(self.id), 0)).await?);
         let (socket, state, listener) =
@@ -215,15 +218,16 @@ impl UdpProxy {
     }
 }
 
-/// Forwards the idle TCP connections that peers open to one node to detect its crash (tripwires).
-/// If either side closes a connection, the other side is closed too.
+/// Forwards the TCP connections that peers open to one node. These connections (called tripwires)
+/// stay idle, and peers use them only to detect a crash of the node. If either side closes a
+/// connection, the proxy also closes the other side.
 async fn proxy_tripwires(state: Arc<Shared>, listener: TcpListener, id: u16, node: SocketAddr) {
     loop {
         let Ok((mut inbound, _)) = listener.accept().await else { continue };
         let inbound = async move {
             if let Ok(mut outbound) = dial(id, node).await {
-                // Ignore forwarding errors. Nodes use this connection only to notice that it has
-                // closed.
+                // Ignore forwarding errors. The connection carries no important data: nodes only
+                // watch for it to close, which signals a crash.
                 let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
         };

@@ -15,7 +15,7 @@ pub struct HostInfo {
     pub memory_bytes: u64,
     /// The kernel release.
     pub kernel: String,
-    /// The 1-minute load average at the time of detection.
+    /// The machine's 1-minute load average at the time when this information was collected.
     pub load_average: String,
 }
 

@@ -1,5 +1,5 @@
-//! Detects leadership changes during a benchmark. Load alone must not cause a live node to be
-//! declared dead.
+//! Detects Raft leadership changes during a benchmark. Such changes can reveal a problem, because
+//! high load alone must not make the cluster consider a running node dead.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,7 +11,8 @@ use crate::{
     wire::ClientEndpoint,
 };
 
-/// The metric that counts elections started after a peer was declared dead.
+/// The name of the metric that counts the Raft elections that a node started because it considered
+/// a peer dead.
 const ELECTIONS_METRIC: &str = "heliograph_cluster_elections_total";
 /// The timeout of one `/metrics` request.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,13 +23,14 @@ pub struct LeadershipChanges {
     /// The number of Raft elections that started because a node considered a peer dead. If no node
     /// actually died, these elections were unnecessary.
     pub elections: u64,
-    /// The total increase in the Raft terms of all groups, including increases caused by leadership
-    /// transfers. `None` if the address of the admin API is unknown.
+    /// The amount by which the Raft terms increased, summed over all groups. Leadership transfers
+    /// also increase a term, so they are included. `None` if the address of the admin API is
+    /// unknown.
     pub terms: Option<u64>,
 }
 
 impl LeadershipChanges {
-    /// Returns the sum of the changes in two intervals.
+    /// Adds up the leadership changes of two time intervals.
     pub(super) fn merge(self, other: Self) -> Self {
         Self {
             elections: self.elections + other.elections,
@@ -96,7 +98,8 @@ mod tests {
         };
         let before = snapshot(Some(&[(0, 1), (1, 4)]), 2);
         // A snapshot omits Raft groups that have no leader. Group 2 is missing from the first
-        // snapshot, so its term does not count as an increase.
+        // snapshot, so its earlier term is unknown. The sum of term increases must therefore ignore
+        // group 2.
         let now = snapshot(Some(&[(0, 3), (1, 4), (2, 9)]), 5);
         let changes = before.changes_until(&now);
         assert_eq!(changes, LeadershipChanges { elections: 3, terms: Some(2) });

@@ -19,8 +19,9 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LoadModel {
-    /// Closed loop: the next message is sent when one is accepted. A stalled relay also stalls the
-    /// senders, so latencies are subject to coordinated omission.
+    /// Closed loop: a sender sends its next message when the relay accepts an earlier one. If the
+    /// relay stalls, the senders stop sending too. The measured latencies therefore understate the
+    /// effect of stalls (coordinated omission).
     Closed,
     /// Open loop: messages are sent at a fixed rate, regardless of responses.
     Open,
@@ -29,11 +30,14 @@ pub enum LoadModel {
 /// The results of one load run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct LoadReport {
-    /// Whether the run was a closed or an open loop.
+    /// Whether the senders waited for responses before sending more (closed loop) or sent at a
+    /// fixed rate (open loop).
     pub mode: LoadModel,
     /// The transport that the clients used.
     pub transport: ClientTransport,
-    /// The number of messages in flight (closed loop) or sent per second (open loop).
+    /// The amount of load. In a closed-loop benchmark, it is the number of sent messages that wait
+    /// for a response at the same time. In an open-loop benchmark, it is the number of messages
+    /// sent per second.
     pub load: u32,
     /// The number of sending devices. Each has one WebSocket connection, or one REST connection per
     /// message in flight.
@@ -50,15 +54,18 @@ pub struct LoadReport {
     pub accepted_per_second: f64,
     /// Messages delivered per second.
     pub delivered_per_second: f64,
-    /// The number of rejections during the whole run, by error code. A closed loop sends another
-    /// message after a backoff, but an open loop does not.
+    /// The number of rejected messages during the whole run, by error code. After a rejection, a
+    /// closed-loop sender waits briefly and sends a replacement message. An open-loop sender sends
+    /// no replacement.
     pub rejected: BTreeMap<String, u64>,
-    /// The number of messages that were duplicated or delivered out of order. Anything but 0
+    /// The number of messages that were duplicated or delivered out of order. A value above 0
     /// indicates a bug.
     pub out_of_order: u64,
-    /// Seconds from the last send until all messages were delivered and acknowledged.
+    /// The time in seconds from sending the last message until all messages were delivered and
+    /// acknowledged.
     pub drain_seconds: f64,
-    /// The latency from send to acceptance. An open loop measures from the scheduled send time.
+    /// The time from sending a message until the relay accepted it. A benchmark with a fixed send
+    /// rate measures from the message's scheduled send time.
     pub accept: LatencySummary,
     /// The end-to-end latency from send to delivery. An open loop measures from the scheduled send
     /// time.

@@ -29,15 +29,16 @@ use crate::cluster::ClientProtocol;
 const THROUGHPUT_IN_FLIGHT: u32 = 128;
 /// The send rate in latency benchmarks, in messages per second.
 const LATENCY_RATE: u32 = 500;
-/// The number of senders in the hot mailbox benchmark, which spreads its messages in flight over
-/// several connections.
+/// The number of senders in the benchmark that sends as many messages as possible to a single
+/// mailbox. Several senders are used to spread the messages over several connections.
 const HOT_MAILBOX_SENDERS: u32 = 16;
 /// The number of syncs in each disk latency measurement.
 const FSYNC_SAMPLES: u32 = 2_000;
 /// The time for which the benchmark keeps idle connections open. It exceeds the longest ping
 /// interval (45 s), so every connection is pinged at least once.
 const IDLE_HOLD_TIME: Duration = Duration::from_secs(60);
-/// The time for which scheduling stalls are measured before the load runs.
+/// The time for which the suite measures the machine's own scheduling pauses, before it starts the
+/// throughput and latency benchmarks.
 const STALL_SAMPLE_TIME: Duration = Duration::from_secs(10);
 /// The shard counts of the clusters in the idle CPU benchmark.
 const IDLE_SHARDS: [u16; 2] = [16, 64];
@@ -58,10 +59,11 @@ pub struct Params {
     pub runs: u32,
     /// The traffic settings of each load run.
     pub traffic: TrafficConfig,
-    /// The duration of the run that measures disk writes and CPU time per message. It should exceed
-    /// the 30 s checkpoint interval.
+    /// The duration of the benchmark run that measures disk writes and CPU time per message. It
+    /// should exceed 30 s, the interval at which nodes write their state to disk.
     pub long_run_duration: Duration,
-    /// The number of idle connections.
+    /// The number of idle client connections in the benchmarks that measure the cost of such
+    /// connections.
     pub connections: u32,
     /// The duration of the idle CPU measurement.
     pub idle_duration: Duration,
@@ -164,8 +166,8 @@ async fn run_load(params: &Params) -> Result<Measurements> {
     let stalls = cpu_stalls::run(STALL_SAMPLE_TIME).await?;
     let (mut closed_runs, mut open_runs) = (vec![Vec::new(); loads.len()], Vec::new());
     // Alternate between the benchmarks, so that a temporary slowdown of the machine does not affect
-    // only one of them. Each run gets a new cluster, so that writing the previous run's data to
-    // disk does not slow it down.
+    // only one benchmark. Start a new cluster for each run, because an old cluster would still be
+    // writing the previous run's data to disk.
     for round in 1..=params.runs {
         for (load, runs) in loads.iter().zip(&mut closed_runs) {
             let (in_flight, mailboxes) = (load.in_flight, load.traffic.mailboxes);

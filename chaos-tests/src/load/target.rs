@@ -18,15 +18,16 @@ use crate::{
 /// Maximum time for leadership to be balanced after a start.
 pub(super) const STABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time to wait after filling a cluster with data, so that the nodes finish writing it to disk.
-/// It covers the 30 s checkpoint interval plus the time to write 1 GiB.
+/// The time to wait after filling a cluster with data, so that the nodes finish writing the data to
+/// disk. Nodes start such a write every 30 s, and the remaining time is enough to write 1 GiB.
 pub(super) const SETTLE_DELAY: Duration = Duration::from_secs(60);
 
 /// A node counts as idle if it uses less CPU than this, measured in cores. An idle node with 64
 /// shards uses about 0.02 cores.
 const MAX_IDLE_CORES: f64 = 0.06;
-/// The time for which the nodes' CPU usage must stay low before they count as idle. It spans
-/// several rounds of the state database's cleanup, which runs once a second.
+/// The time for which the nodes' CPU usage must stay low before the nodes count as idle. It is
+/// several seconds long because each node cleans up its database once a second, and the sample must
+/// include several cleanups.
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(8);
 /// Maximum time to wait for nodes to become idle.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -54,8 +55,8 @@ impl ClusterSpec {
     /// divided among the nodes, as in `heliograph dev`, unless the environment sets a thread count.
     pub(super) fn to_options(self, name: &'static str) -> ClusterOptions {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
-        // Disable the storage quotas per sender and for new devices. In a benchmark, a few newly
-        // registered senders fill all mailboxes.
+        // Disable the storage quota per sender and the quota for new devices. A benchmark would
+        // exceed these quotas, because a few newly registered senders fill all mailboxes.
         for share in ["SENDER", "NEWCOMERS"] {
             settings.push((format!("HELIOGRAPH_LIMITS__{share}_SHARE"), "100".to_owned()));
         }
@@ -94,8 +95,8 @@ pub struct TargetCluster {
     _cluster: Option<LocalCluster>,
 }
 
-/// The resource usage of the load generator and of all nodes, taken at the start of a measurement
-/// to compute differences later.
+/// The resource usage of the load generator and of all nodes at the start of a measurement. It is
+/// later subtracted from the usage at the end.
 #[derive(Debug)]
 pub(super) struct UsageSnapshot {
     taken_at: Instant,

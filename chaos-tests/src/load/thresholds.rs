@@ -1,7 +1,7 @@
 //! The performance targets that the benchmark suite checks.
 //!
-//! They apply to 3 nodes and the load generator sharing one 2-core machine, with every accepted
-//! message synced to disk on a majority.
+//! The targets assume that 3 nodes and the load generator share one 2-core machine. They also
+//! assume that a message is accepted only after a majority of its replicas have synced it to disk.
 
 use serde::Serialize;
 
@@ -21,7 +21,7 @@ pub enum SuitePart {
     Kill,
     /// Startup time of a node that stores a large amount of data
     Cold,
-    /// Throughput with 1,000,000 stored messages and with 10,000 idle connections
+    /// Effect on throughput of 1,000,000 stored messages, and of 10,000 idle connections
     Flat,
 }
 
@@ -49,7 +49,7 @@ pub enum Threshold {
 }
 
 impl Threshold {
-    /// Returns `true` if `measured` meets the target. NaN never does.
+    /// Returns `true` if `measured` meets the performance target. Returns `false` for NaN.
     fn is_met(self, measured: f64) -> bool {
         match self {
             Self::AtLeast(limit) => measured >= limit,

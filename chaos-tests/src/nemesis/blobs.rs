@@ -18,11 +18,11 @@ use crate::cluster::LocalCluster;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Deletes every blob file (large data stored outside the Raft log) of `node`. Then waits until the
-/// node has restored the files that all other nodes still have.
+/// Deletes all of the files in which `node` stores blobs (large data stored outside the Raft log).
+/// Then waits until the node has restored the files.
 ///
-/// A file that another node also lacks is ignored, because its blob is no longer needed or was
-/// never accepted.
+/// Only files that exist on all other nodes must be restored. If another node also lacks a file,
+/// that blob is no longer needed or was never accepted.
 pub(super) async fn delete_and_await_repair(
     cluster: &mut LocalCluster,
     node: u16,

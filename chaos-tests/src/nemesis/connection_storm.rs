@@ -40,7 +40,7 @@ const HOSTS_PER_SUBNET: usize = 250;
 struct Counters {
     /// The number of clients that are currently connected.
     connected: AtomicU32,
-    /// The total number of successful connections.
+    /// The total number of successful connection attempts by all clients, including reconnections.
     connects: AtomicU32,
 }
 

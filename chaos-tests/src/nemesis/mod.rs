@@ -33,13 +33,13 @@ use crate::{
     workload::Workload,
 };
 
-/// Maximum time to wait for evidence that a fault took effect, such as a dropped packet. It exceeds
-/// the longest time for which nodes send each other nothing.
+/// Maximum time to wait for evidence that a fault took effect, such as a dropped packet. It is
+/// longer than the longest interval between two packets from one node to another.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the cluster to become healthy after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time to wait until a node uses a new clock offset. It is twice the interval at which
-/// libfaketime reloads the offset.
+/// The time to wait after changing a node's clock offset, so that the node uses the new offset.
+/// libfaketime reloads the offset once a second, and this delay is twice as long.
 const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
 /// The interval between checks of whether an injected fault has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -109,8 +109,8 @@ impl Nemesis {
         result
     }
 
-    /// Copies a node's files, so that a later corruption fault can revert a chunk to its old
-    /// content.
+    /// Copies a node's files, so that a later corruption fault can revert one page of a file to its
+    /// old content.
     ///
     /// # Errors
     /// Returns an error if the node is unknown or its files cannot be listed.
@@ -291,9 +291,10 @@ impl Nemesis {
             Fault::Clock { seconds, .. } | Fault::Strobe { seconds, .. } if *seconds > 0 => {
                 *seconds
             }
-            // The test cannot observe a clock that jumps backward, because a node keeps sending its
-            // cached `Date` header until the clock passes that time again. Instead, wait for
-            // libfaketime to reload the offset, which it does every second.
+            // The test normally reads a node's clock from the HTTP `Date` header. That does not
+            // work after a backward jump, because the node keeps sending its cached header until
+            // the clock reaches that time again. So only wait until libfaketime has reloaded the
+            // offset, which happens every second.
             _ => {
                 sleep(CLOCK_RELOAD_DELAY).await;
                 return Ok(InjectionResult::Installed(Some(
@@ -519,8 +520,9 @@ async fn impair_links(cluster: &LocalCluster, impairment: Impairment) -> Result<
     confirm_installed(|| Ok(proxies.stats().impaired - before), "datagrams were impaired").await
 }
 
-/// Polls `read_count` until it returns more than 0, which shows that the fault took effect. On
-/// timeout, reports that the fault could not be confirmed.
+/// Waits for evidence that a fault took effect, such as dropped packets. `read_count` returns the
+/// amount of evidence, and is polled until it returns more than 0. On timeout, reports that the
+/// fault could not be confirmed.
 async fn confirm_installed(
     mut read_count: impl FnMut() -> Result<u64>,
     description: &str,

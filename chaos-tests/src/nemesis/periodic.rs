@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{cluster::ProcessHandle, faults::FaultyClock};
 
-/// The length of one cycle of pausing and resuming a slowed node. It is so short that a single
-/// pause cannot make peers consider the node dead.
+/// A slowed node is paused and resumed once in each period of this length. The period is short, so
+/// that one pause cannot make the peers consider the node dead.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(100);
 /// The interval at which a faulty clock jumps between the correct time and the wrong time.
 const STROBE_INTERVAL: Duration = Duration::from_secs(1);

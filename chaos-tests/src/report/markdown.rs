@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, time_series};
 use crate::checker::Validity;
 
-/// The maximum number of violations that the Markdown report lists per check. The same limit
-/// applies to the reasons why a check is inconclusive. `verdict.json` lists more.
+/// The maximum number of violations that the Markdown report lists for each check. The report also
+/// lists at most this many reasons why a check is inconclusive. The file `verdict.json` contains
+/// longer lists.
 const MAX_LISTED_FINDINGS: usize = 5;
 
 impl RunReport<'_> {

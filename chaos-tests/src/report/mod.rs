@@ -44,8 +44,8 @@ pub struct RunMetadata {
     pub command: String,
     /// The reason why the test run was aborted, or `None` if it ran to the end.
     pub abort_reason: Option<String>,
-    /// The error responses that the relay returned to valid requests. Any entry indicates a bug in
-    /// the relay.
+    /// The errors with which the relay rejected valid requests. This list is empty unless the relay
+    /// has a bug.
     pub rejections: Vec<String>,
 }
 

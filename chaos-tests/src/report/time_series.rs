@@ -35,12 +35,12 @@ pub struct TimeSeries {
     pub seconds: Vec<SecondStats>,
 }
 
-/// The interval from a fault's injection to its recovery.
+/// The period for which a fault was active, from its injection until the recovery action completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FaultSpan {
     /// The time at which the fault was injected.
     pub(super) start: Duration,
-    /// The time at which the recovery completed.
+    /// The time at which the action that ends the fault, such as a restart, completed.
     pub(super) end: Duration,
     /// A short description of the fault, such as `kill of [2]`.
     pub(super) label: String,
@@ -73,7 +73,8 @@ pub struct RunSummary {
     pub registered: u64,
     /// The accept latency in milliseconds, as `[p50, p99, max]`.
     pub accept_latency_ms: [u64; 3],
-    /// Downtime statistics of the worst affected mailbox, by kind of fault.
+    /// Downtime statistics for each kind of fault. For each injected fault, the statistics use the
+    /// mailbox with the longest downtime.
     pub recovery: BTreeMap<String, RecoveryStats>,
 }
 

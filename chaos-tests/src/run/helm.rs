@@ -29,13 +29,14 @@ use crate::{
     workload::{Workload, WorkloadConfig},
 };
 
-/// The ids of the nodes that the cluster starts with. `ADDED_NODES` holds the ids of the nodes that
-/// join later.
+/// The ids of the nodes that form the cluster at the start of the test. `ADDED_NODES` holds the ids
+/// of the nodes that join later.
 const INITIAL_NODES: RangeInclusive<u16> = 1..=3;
 const ADDED_NODES: RangeInclusive<u16> = 4..=5;
 /// The host name that clients use. Every node's certificate includes it.
 const HOST: &str = "heliograph";
-/// The secrets that the chart mounts.
+/// The name of the Kubernetes Secret with the TLS certificates. The Helm chart mounts this Secret
+/// and the two below.
 const TLS_SECRET: &str = "heliograph-tls";
 const ADMIN_SECRET: &str = "heliograph-admin";
 const JOIN_SECRET: &str = "heliograph-join";
@@ -43,14 +44,15 @@ const JOIN_SECRET: &str = "heliograph-join";
 /// provides hosts and a storage class for each zone, plus one storage class that works in any zone.
 const ZONES: [&str; 3] = ["west", "east", "north"];
 const ANY_ZONE_STORAGE_CLASS: &str = "anywhere";
-/// The time for which client traffic runs between two steps of the Helm chart test.
-/// `RECOVERY_TIMEOUT` is the maximum time until a message is accepted again.
+/// The time for which client traffic runs between two steps of the Helm chart test. After that
+/// time, the test waits up to `RECOVERY_TIMEOUT` for the cluster to accept another message.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The downtime allowed after a pod stops. It is sized for a debug build on a busy machine.
+/// The maximum downtime allowed after a pod stops. The limit is high enough for a debug build on a
+/// busy machine.
 const MAX_DOWNTIME: Duration = Duration::from_secs(15);
-/// The maximum number of times that the test runs `cluster status`, once per second, until the
-/// cluster is healthy.
+/// The maximum number of `cluster status` calls while the test waits for the cluster to become
+/// healthy. The test makes one call per second.
 const MAX_STATUS_ATTEMPTS: u32 = 60;
 
 /// Runs the Helm chart test with `binary` and checks the history. Copies the node logs to
@@ -296,16 +298,17 @@ impl<W: ProgressListener> ChartRunner<'_, W> {
         Ok(())
     }
 
-    /// Checks that messages sent before a backup are delivered by a cluster restored from it.
-    /// Creates the new certificates under `dir`.
+    /// Sends messages, backs up the cluster and restores the backup as a new cluster. Then checks
+    /// that the new cluster delivers those messages. The new cluster's certificates are created
+    /// under `dir`.
     async fn restore(&mut self, dir: &Path) -> Result<()> {
         self.listener.on_step("deleting the cluster and restoring it from a backup");
         let sent = self.pods.helm_test_send().await?;
         let (claim, backup_name, keys) = ("backups", "monday", "backup-keys");
         self.pods.back_up(claim, backup_name, keys).await?;
         self.pods.uninstall().await?;
-        // Prepare the new cluster without zones, so that the StatefulSet creates the volume claims
-        // itself.
+        // Configure the new cluster without availability zones. In that configuration, the
+        // StatefulSet creates the persistent volume claims itself.
         self.operator = Operator::prepare(self.operator.binary, dir)?;
         self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
         self.operator.values["restore"] =

@@ -20,7 +20,8 @@ use crate::{
 /// usage.
 const OBSERVER_PROCESS: u32 = 0;
 /// The interval between status requests to each node. It is shorter than the time for which an old
-/// leader may still claim leadership (its lease plus the checker's grace period).
+/// leader may still claim leadership. That time is the leader's lease plus the checker's grace
+/// period.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for nodes to release memory and other resources after the last fault. A node writes
 /// its state to disk within 30 s, and the allocator returns the freed memory within another 10 s.
@@ -91,8 +92,8 @@ pub(super) fn record_initial_resources(
     )
 }
 
-/// Records each running node's final resource usage, once all are within `limits` or after
-/// [`RESOURCE_RELEASE_TIMEOUT`].
+/// Records each running node's resource usage at the end of the test run. First waits until all
+/// nodes are within `limits`, but for no longer than [`RESOURCE_RELEASE_TIMEOUT`].
 pub(super) async fn record_final_resources(
     cluster: &mut LocalCluster,
     recorder: &Recorder,
@@ -165,9 +166,9 @@ pub(super) fn scan_log(
         if is_error_or_panic(line) {
             let matched = expected.iter().find(|expected| line.contains(&expected.contains));
             let expected = matched.map(|expected| expected.reason.clone());
-            // A `quorum-lost` alarm is always an expected error, because most faults can separate a
-            // node from its quorum. The liveness check separately decides whether any downtime was
-            // allowed.
+            // Always treat a logged `quorum-lost` alarm as expected, because most faults can
+            // separate a node from its quorum. A separate check decides whether the resulting
+            // downtime was acceptable.
             let is_quorum_alarm = line.contains("kind=quorum-lost");
             let expected = expected.or(is_quorum_alarm
                 .then(|| "the injected faults can cause a loss of quorum".to_owned()));

@@ -16,8 +16,9 @@ use crate::{
 /// The number of replicas of each group.
 const REPLICATION_FACTOR: u16 = 3;
 
-/// The number of large messages that are never read, so that nodes keep blob files on disk for the
-/// whole test run. Each is usually in a different shard.
+/// The number of large messages that the test sends but never reads. Nodes store large messages in
+/// separate files (blobs), so these messages ensure that such files exist for the whole run. The
+/// messages usually go to different shards.
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
@@ -50,24 +51,26 @@ pub struct Profile {
     /// The number of zones, to which nodes are assigned round-robin.
     #[serde(default)]
     pub zones: u16,
-    /// The duration of fault injection, in minutes. Every step runs at least once.
+    /// The duration of fault injection, in minutes. The test runs longer if it needs more time to
+    /// run every step of the profile once.
     pub minutes: f64,
     /// The default duration of a step's faults.
     #[serde(deserialize_with = "deserialize_duration", alias = "hold")]
     pub fault_duration: Duration,
-    /// The time without faults between two steps. A step is a set of faults that are injected
-    /// together.
+    /// The pause between two steps of the profile, during which no fault is active. A step is a set
+    /// of faults that are injected together.
     #[serde(deserialize_with = "deserialize_duration", alias = "quiet")]
     pub step_interval: Duration,
     /// The time after each fault during which downtime is measured.
     #[serde(deserialize_with = "deserialize_duration")]
     pub window: Duration,
-    /// The longest downtime allowed for any mailbox while a quorum is available.
+    /// The longest time for which a mailbox may stop accepting messages after a fault. This limit
+    /// applies only while a majority of the nodes is available.
     #[serde(deserialize_with = "deserialize_duration", alias = "pause-max")]
     pub max_downtime: Duration,
-    /// The extra memory in MiB that a node may use at the end of a run. The limit is this value
-    /// plus twice the memory used before the first fault. It allows for caches and for the ids of
-    /// the last hour's messages.
+    /// The allowance in MiB for a node's memory growth, which covers caches and the message ids of
+    /// the last hour. At the end of a run, a node may use twice as much memory as before the first
+    /// fault, plus this allowance.
     #[serde(default = "default_memory_slack_mib", alias = "memory-more-mib")]
     pub memory_slack_mib: u32,
     /// Whether disk faults can be injected.
@@ -99,8 +102,8 @@ pub struct Profile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct WorkloadProfile {
-    /// The number of mailboxes. Each recipient reads and acknowledges messages in one of 4 ways,
-    /// and each way gets an equal share of the mailboxes.
+    /// The number of mailboxes. They are divided evenly among 4 kinds of recipients, which read and
+    /// acknowledge messages in different ways.
     pub mailboxes: u32,
     /// The number of senders per mailbox.
     pub senders: u32,
@@ -116,7 +119,8 @@ pub struct WorkloadProfile {
     pub registrations: u32,
 }
 
-/// A log error that does not fail the run.
+/// An error that nodes are expected to log under this fault profile. Such an error does not fail
+/// the test run.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ExpectedError {
@@ -232,7 +236,7 @@ pub enum FaultSpec {
         /// The node to target. Must select a single node.
         target: NodeSelector,
     },
-    /// A node's data directory is restored from a copy that is a few seconds old.
+    /// Restores a node's data directory from a copy that is a few seconds old.
     Rollback {
         /// The node to roll back.
         target: NodeSelector,
@@ -280,7 +284,8 @@ pub enum NodeSelector {
     /// Targets the leader of the Raft group that stores the cluster's metadata. That node also
     /// leads some shards.
     Leader,
-    /// One node that does not lead the metadata group.
+    /// Targets one node that is not the leader of the Raft group that stores the cluster's
+    /// metadata.
     Follower,
     /// The largest set of nodes whose loss still leaves a majority.
     Minority,
@@ -311,7 +316,8 @@ pub enum PartitionShape {
     OneWay,
     /// Blocks clients from reaching one node. The other nodes can still reach it.
     Clients,
-    /// Isolates nodes from the network one after another, then reconnects them in random order.
+    /// Cuts several nodes off from the network, one after another. Then reconnects those nodes in
+    /// random order.
     Swizzle,
 }
 
@@ -365,8 +371,8 @@ impl Profile {
                         bail!("a step of the fault profile can add only one extra node at a time")
                     }
                     FaultSpec::Join {} => members += 1,
-                    // A node cannot leave if fewer nodes would remain than each group has replicas.
-                    // No node could take over its replicas.
+                    // At least `REPLICATION_FACTOR` nodes must remain after a node leaves. With
+                    // fewer, no node could take over the replicas of the leaving node.
                     FaultSpec::Leave { .. } if members <= REPLICATION_FACTOR => {
                         bail!(
                             "no node can leave a cluster of {members}: add a join before the \
@@ -381,8 +387,8 @@ impl Profile {
         Ok(())
     }
 
-    /// Returns what a run of this fault profile must meet to pass: limits on downtime and memory,
-    /// and the faults that must take effect.
+    /// Returns the requirements for a test run with this fault profile to pass: limits on downtime
+    /// and memory, and the faults that must take effect.
     pub fn expectation(&self) -> Expectation {
         let mut required_faults: BTreeMap<&'static str, u32> = BTreeMap::new();
         for step in &self.step {

@@ -24,14 +24,14 @@ use crate::{
     workload::{BankWorkload, InvitationWorkload, PLANS_SETTING, Workload, WorkloadReport},
 };
 
-/// A test run may last up to this many times its configured duration, if it needs the time to run
-/// every step of its profile once.
+/// The maximum duration of a test run, as a multiple of its configured duration. A run exceeds the
+/// configured duration only if some steps of its fault profile have not run yet.
 const MAX_OVERRUN_FACTOR: u32 = 4;
 /// At the end of a test run, the remaining messages count as lost if no message has been delivered
 /// for this long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
-/// A shorter wait for the remaining messages at the end of a run. It is used if the run stops at
-/// the first violation and has definitely found one.
+/// A shorter timeout for the delivery of the remaining messages at the end of a test run. It
+/// applies when the run has stopped early because the cluster definitely violated a guarantee.
 const FAIL_FAST_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a node to become ready in a run that stops at the first violation. In such a
 /// run, a node may have lost so much data that it never becomes ready.
@@ -40,7 +40,7 @@ const FAIL_FAST_READY_TIMEOUT: Duration = Duration::from_secs(45);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The interval between progress updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time for corrupt replicas to be re-seeded.
+/// Maximum time for nodes to replace their corrupt replicas with new copies from the leaders.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time for which traffic runs before the baseline resource usage is sampled.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -115,8 +115,8 @@ pub async fn run(
     }
     let started = Instant::now();
     let recorder = Recorder::new(started);
-    // If the profile adds a node, give that node's address to the clients from the start. The
-    // address refuses connections whenever the node is not a member.
+    // If the fault profile adds a node, give that node's address to the clients from the start.
+    // While the node is not a member of the cluster, connections to that address are refused.
     let spare_node = profile.has_joins().then(|| cluster.spare_node());
     let all_nodes: Vec<_> = cluster.nodes().iter().cloned().chain(spare_node).collect();
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
@@ -150,8 +150,9 @@ pub async fn run(
     abort_reason = abort_reason.or(bank.finish(is_healthy).await.err());
     let Runner { cluster, resource_limits, workload, recorder, listener, .. } = runner;
     listener.on_step("waiting for the remaining messages to be delivered");
-    // Shorten the wait for undelivered messages only if a safety violation is certain. A node that
-    // failed to recover does not prove that data was lost.
+    // Shorten the wait for undelivered messages only if the cluster has definitely violated a
+    // safety guarantee. If a node only failed to recover, use the full wait, because the messages
+    // may still arrive.
     let is_violation_certain = failed_fast && checker::has_permanent_anomaly(&recorder.history());
     let drain_timeout = if is_violation_certain { FAIL_FAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
     let finished = workload.finish_with_timeout(drain_timeout).await;
@@ -310,8 +311,8 @@ impl<W: ProgressListener> Runner<'_, W> {
                 let recovery = schedule::recovery_for(&fault);
                 let injection = self.inject(fault).await;
                 let is_active = !matches!(injection, InjectionResult::Skipped(_));
-                // Add each recovery action only once. Each partition replaces the previous one, so
-                // a single `Heal` ends them all.
+                // Add each recovery action only once. For example, one `Heal` is enough after
+                // several network partitions, because each partition replaces the previous one.
                 let recovery =
                     recovery.filter(|recovery| is_active && !recoveries.contains(recovery));
                 recoveries.extend(recovery);
@@ -331,8 +332,9 @@ impl<W: ProgressListener> Runner<'_, W> {
 
     /// Waits until the nodes have found and repaired the injected file corruption.
     ///
-    /// A node reports ready before it has verified all its data. Without this wait, the next fault
-    /// could disable another replica while one of the 3 is still corrupt.
+    /// Waiting for readiness is not enough, because a node reports ready before it has verified all
+    /// its data. The next fault could then disable a second replica of a Raft group while the first
+    /// replica is still corrupt.
     async fn wait_for_repair(&mut self, nodes: &[u16]) -> Result<()> {
         self.listener.on_step("waiting for the corruption to be detected and repaired");
         if self.cluster.wait_for_scrub(nodes).await.is_err() {
@@ -344,8 +346,9 @@ impl<W: ProgressListener> Runner<'_, W> {
         self.cluster.wait_healthy(REPAIR_TIMEOUT).await
     }
 
-    /// Prepares a node for file corruption: copies its files, lets it run for `fault_duration` and
-    /// kills it. The fault can then use the copy to revert a page to its old content.
+    /// Prepares a node for a file corruption fault. Copies the node's files, lets the node run for
+    /// `fault_duration`, and then kills the node. The fault can use the copy to revert a page of a
+    /// file to its old content.
     async fn prepare_corruption(&mut self, node: u16, fault_duration: Duration) -> Result<()> {
         self.nemesis.snapshot_files(&self.cluster, node)?;
         self.wait(fault_duration).await;

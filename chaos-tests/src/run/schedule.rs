@@ -1,5 +1,6 @@
-//! Chooses the order of steps and the targets of faults. The choices depend only on the seed and
-//! the current leader.
+//! Chooses the order in which the steps of a fault profile run, and the nodes that each fault
+//! targets. The choices depend only on the random seed and on the current leader of the metadata
+//! group.
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
@@ -12,8 +13,8 @@ use crate::faults::{Fault, UnsyncedWrites};
 pub(super) struct Schedule {
     steps: usize,
     rng: SmallRng,
-    /// The indexes of the profile steps that have not run yet in this round. The next step is the
-    /// last element.
+    /// The indexes of the fault profile's steps that are still waiting to run. Steps are taken from
+    /// the end. When the list is empty, it is refilled with all steps in random order.
     remaining: Vec<usize>,
     started: usize,
 }
@@ -103,8 +104,9 @@ pub(super) fn resolve_faults(
         FaultSpec::Slow { target, stopped_percent } => {
             Fault::Slow { nodes: choose(*target, rng), stopped_percent: *stopped_percent }
         }
-        // A clock fault on all nodes simulates a wrong time server. Do not mark the nodes as
-        // targeted, so that other faults in the same step can still choose them.
+        // A clock fault on all nodes simulates a time server with the wrong time. Do not mark the
+        // nodes as targeted by this fault, because no node would be left for the other faults in
+        // the same step.
         FaultSpec::Clock { target: NodeSelector::All, seconds } => {
             Fault::Clock { nodes: (1..=picker.nodes).collect(), seconds: *seconds }
         }
@@ -171,13 +173,15 @@ pub(super) fn resolve_faults(
 
 /// Sorts recovery actions into the order in which they must run.
 ///
-/// Restarts come before membership changes, which need all nodes to be running. A removed node
-/// rejoins before an added node leaves, so that the cluster always has enough nodes.
+/// Restarts come first, because membership changes need all nodes to be running. Next, any node
+/// that the test removed joins again. Only then does a node that the test added leave, so that the
+/// cluster always has enough nodes.
 pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
     recoveries.sort_by_key(|recovery| match recovery {
         Fault::Join { .. } => 1,
         Fault::Leave { .. } => 2,
-        // Reset the clocks last, so that stopped nodes restart while their clocks are still wrong.
+        // Reset the clocks last. Stopped nodes then restart while their clocks are still wrong, so
+        // that case is tested too.
         Fault::ResetClocks { .. } => 3,
         _ => 0,
     });
@@ -211,8 +215,9 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     }
 }
 
-/// Returns `true` if a step contains only upgrades, drains and restores. The test does not wait for
-/// the fault duration after these operations.
+/// Returns `true` if a step of a fault profile contains only upgrades, drains and restores. After
+/// other steps, the test keeps the faults active for a while. After these operations, it continues
+/// immediately.
 pub(super) fn is_rolling(step: &Step) -> bool {
     step.faults.iter().all(|spec| {
         matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
@@ -289,8 +294,8 @@ fn partition_faults(
     }
 }
 
-/// Returns the cuts that separate each isolated node from all others, including the other isolated
-/// nodes.
+/// Returns the network links to block so that each node in `isolated` cannot reach any other node.
+/// The isolated nodes cannot reach each other either.
 fn isolate_each(nodes: &[u16], isolated: &[u16]) -> Vec<(u16, u16)> {
     let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
     let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
@@ -409,8 +414,9 @@ mod tests {
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Ring)[0] else {
                     panic!()
                 };
-                // Check the number of blocked links. In a ring of 5, each node cannot reach 2
-                // others. In a chain of 3, only the two ends cannot reach each other.
+                // Check the number of blocked links, counting each direction separately. With 5
+                // nodes in a ring, each node cannot reach 2 others, which gives 10. With 3 nodes in
+                // a chain, only the two ends cannot reach each other, which gives 2.
                 assert_eq!(cuts.len(), if nodes == 5 { 10 } else { 2 });
                 let Fault::Partition { cuts, .. } = &shape(PartitionShape::Bridge)[0] else {
                     panic!()

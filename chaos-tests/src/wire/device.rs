@@ -47,8 +47,8 @@ pub async fn register_with_secret(
         "device_id": id,
         "public_key": BASE64.encode(signing_key.verifying_key().as_bytes()),
     });
-    // Sign the registration only if the node returns a challenge. Older builds may not support
-    // challenges, and accept a new device without a signature.
+    // Sign the registration only if the node returns a challenge. An older build may not support
+    // challenges. Such a build accepts a new device without a signature.
     let challenge_response =
         rest.get(&format!("/api/v1/auth/challenge?device_id={id}"), timeout).await?;
     if let (Some(text), Some(challenge)) =

@@ -13,8 +13,9 @@ use super::{TlsMode, WireError};
 use crate::clock::unix_seconds;
 
 const TIMESTAMP_HEADER: &str = "x-mosa-timestamp";
-/// The maximum number of retries after a node rejects a request's timestamp. Each retry uses the
-/// node's own time. One retry may not be enough, because the node's clock can jump again.
+/// The maximum number of retries after a node rejects a request because its timestamp differs too
+/// much from the node's clock. Each retry uses the time that the node reported. One retry may not
+/// be enough, because the node's clock can jump again.
 const MAX_CLOCK_SKEW_RETRIES: usize = 2;
 
 /// An HTTP response whose body has not been parsed.
@@ -78,8 +79,8 @@ pub struct RestClient {
     tls: TlsMode,
     api_key: Option<String>,
     connection: Option<http1::SendRequest<Full<Bytes>>>,
-    /// The offset of the node's clock in seconds, as of its last rejection of a request's
-    /// timestamp.
+    /// The difference in seconds between the node's clock and the local clock. It is updated
+    /// whenever the node rejects a request's timestamp.
     clock_offset: i64,
 }
 
@@ -193,8 +194,8 @@ impl RestClient {
         self.send(request, request_timeout).await?.parse()
     }
 
-    /// Sends a request. If the node rejects its timestamp, sends it again with the node's time, so
-    /// that traffic continues while the node's clock is wrong.
+    /// Sends a request. If the node rejects the request's timestamp, sends the request again with
+    /// the time that the node reported. This lets traffic continue while the node's clock is wrong.
     async fn send(
         &mut self,
         mut request: Request<Full<Bytes>>,
@@ -224,8 +225,8 @@ impl RestClient {
                 connection = Some(connect(self.node, &self.tls).await?);
             }
             let connection = connection.as_mut().expect("the connection was just opened");
-            // If the connection is not ready, the server closed it while it was idle. The request
-            // has not been sent, so report `NotConnected`.
+            // This wait fails if the server closed the connection while it was idle. In that case,
+            // the request has not been sent yet, so report `NotConnected`.
             connection
                 .ready()
                 .await

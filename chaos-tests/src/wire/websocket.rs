@@ -20,8 +20,8 @@ use tokio_tungstenite::{
 
 use super::{TlsMode, WireError, tls::BoxedStream};
 
-/// The read buffer size per socket. The library's default of 128 KiB would dominate measurements
-/// with 10,000 sockets, and typical workload frames are under 4 KiB.
+/// The size of each socket's read buffer. 4 KiB is enough for typical test frames. The WebSocket
+/// library's default of 128 KiB would distort measurements with 10,000 sockets.
 pub(super) const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// The number of bytes that [`WsClient::feed_text`] may buffer. The memory is allocated only when
 /// needed.

@@ -14,8 +14,8 @@ use crate::{
     wire::{AckMode, Device, DialOptions, ServerFrame, WireError, WsClient, register},
 };
 
-/// The interval between the frames of a simulated live audio stream. The resulting frame rate is
-/// 10% of that of real speech.
+/// The interval between the frames of a simulated live audio stream. Real speech has 10 times as
+/// many frames per second.
 const FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// The receiver of a live audio stream switches to another node if no frame arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,8 +57,8 @@ impl LiveStream {
             let frame = json!({"type": "audio_stream", "recipient_id": self.to.id,
                 "id": self.generator.message_id(frame), "data": self.generator.content(frame)});
             socket.send(&frame).await?;
-            // Discard incoming frames until the next audio frame is due. A sender receives only
-            // Pings and notices that the recipient is offline.
+            // Discard incoming frames until the next audio frame is due. The sender does not need
+            // them: they are only Pings, or notifications that the recipient is offline.
             if let Ok(Err(error)) =
                 timeout(FRAME_INTERVAL, self.discard_incoming(&mut socket)).await
             {

@@ -1,10 +1,10 @@
 //! A workload that tests transfers of message credits between shards, similar to Jepsen's bank
 //! test.
 //!
-//! Web users send messages to unknown radios. Each message costs the user's account one credit, and
-//! goes to the radio's entity (its replicated record), which is usually in another shard. That
-//! entity rejects the message, and the credit is refunded. Every account must therefore end with
-//! its initial balance.
+//! Web users send messages to unknown radios. Each message costs the user's account one credit. The
+//! message goes to the replicated record of the radio, which is usually in another shard. Because
+//! the radio is unknown, the message is rejected there and the credit is refunded. Every account
+//! must therefore end with its initial balance.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -24,16 +24,16 @@ use crate::history::{Balance, NEMESIS_PROCESS, Operation, Phase, Recorder};
 /// The setting that gives every account a plan with 1,000 messages.
 pub(crate) const PLANS_SETTING: (&str, &str) =
     ("HELIOGRAPH_MESH__PLANS", "[{name=\"chaos\",messages=1000,api=true}]");
-/// The number of user accounts that spend message credits at the same time. The accounts fall into
-/// several shards.
+/// The number of user accounts that spend message credits at the same time. With this many
+/// accounts, several shards are involved.
 const CONCURRENT_ACCOUNTS: u32 = 6;
 /// The maximum number of messages that a web user sends in one request. Each message goes to a
 /// different radio.
 const MAX_UNITS: u32 = 8;
 /// The interval between two requests in which the same account spends message credits.
 const SPEND_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of requests after which a test client switches to a new account. This is needed
-/// because an account keeps only 10,000 messages.
+/// The number of send requests after which a test client switches to a new user account. The client
+/// must switch because an account stores at most 10,000 messages.
 const ROUNDS_PER_ACCOUNT: u32 = 1_000;
 /// Maximum time for all spent message credits to be refunded once the cluster is healthy.
 const REFUND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,8 +140,9 @@ async fn read_balance(account: u32, user: &WebUser) -> Result<Balance> {
     };
     let (initial, remaining) =
         (number(&subscription["plan"]["messages"])?, number(&subscription["messages_left"])?);
-    // The account's list of changes counts each message twice: once when it is charged and once
-    // when it is refunded. So the refunds are the changes minus the charges.
+    // Derive the number of refunds from the account's change counter. The counter increases once
+    // when a message is charged, and once more when the message is refunded. So the number of
+    // refunds is the counter minus the number of messages.
     let (mut debited, mut changes) = (0, 0);
     loop {
         let page = user.get(&format!("messages/changes?after={changes}")).await?;

@@ -80,7 +80,9 @@ impl MessageGenerator {
 }
 
 /// Returns `true` if this test message is large enough to be stored outside the Raft log, as a
-/// blob. A sender's first messages are always small, because a new cluster accepts blobs only after
+/// blob.
+///
+/// A sender's first messages are never blobs. The reason is that a new cluster rejects blobs until
 /// all nodes have announced support for them.
 fn is_blob(message: MessageNumber) -> bool {
     let count = message.0 as u32;

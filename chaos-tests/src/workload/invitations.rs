@@ -1,8 +1,9 @@
 //! A workload that tests the cluster's internal messages between shards by creating invitations.
 //!
-//! An operator creates invitations while faults are injected. Each invitation is an entity (a
-//! replicated record). It notifies the list of invitations when it is created and when it expires.
-//! The list is usually in another shard. The notifications must arrive exactly once and in order.
+//! An operator creates invitations while faults are injected. The cluster stores each invitation as
+//! a separate replicated record, and keeps a list of all invitations, usually in another shard. The
+//! list gets an internal message when an invitation is created and when it expires. These messages
+//! must arrive exactly once and in order.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -43,8 +44,9 @@ pub struct InvitationWorkload {
     admins: Vec<SocketAddr>,
     recorder: Recorder,
     stop: CancellationToken,
-    /// The client task. It returns, for each invitation with a known result, whether it must be
-    /// listed at the end.
+    /// The task that creates invitations. It returns a map from invitation number to whether the
+    /// invitation must be listed at the end of the test. The map omits invitations for which this
+    /// is unknown.
     task: JoinHandle<BTreeMap<u32, bool>>,
 }
 
@@ -113,8 +115,9 @@ async fn create_invitations(
             Err(WireError::NotConnected(_)) => Phase::Fail,
             _ => Phase::Unknown,
         };
-        // Remember whether the invitation must be listed at the end. A short-lived invitation must
-        // be absent, even if the outcome of its creation is unknown.
+        // Remember whether the invitation must be listed at the end of the test. A short-lived
+        // invitation will have expired by then. So it must be absent, even if the request that
+        // created it has an unknown outcome.
         if phase == Phase::Ok || !outlives_run {
             expected.insert(invitation, outlives_run);
         }

@@ -28,14 +28,14 @@ struct State {
     delivered: HashSet<MessageNumber>,
     /// Messages that were accepted but have not been delivered.
     undelivered: HashSet<MessageNumber>,
-    /// The error responses that the relay returned to valid requests. Any entry indicates a bug in
-    /// the relay.
+    /// The errors with which the relay rejected valid requests. This list is empty unless the relay
+    /// has a bug.
     rejections: Vec<String>,
     resumed: ResumeCounts,
 }
 
-/// Counts how often the client library moved a connection to another node, by the way in which it
-/// authenticated there.
+/// The number of times that the client library reconnected to another node, counted separately for
+/// each authentication method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResumeCounts {
     /// The number of reconnections that authenticated with a resumption ticket, a token issued by
@@ -140,8 +140,8 @@ impl Progress {
             changed.as_mut().enable();
             let undelivered = self.undelivered_count();
             if undelivered < min_undelivered {
-                // Extend the deadline only when the number of undelivered messages falls. A
-                // repeated delivery of the same message does not extend it.
+                // Extend the deadline only when the number of undelivered messages falls, so that
+                // redeliveries of the same message cannot prolong the wait.
                 min_undelivered = undelivered;
                 deadline = Instant::now() + idle_timeout;
             }

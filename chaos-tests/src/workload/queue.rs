@@ -29,12 +29,12 @@ use crate::{
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one setup request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number that identifies the recipient of the first live audio stream in the history. It is
-/// far above the numbers of real mailboxes, so they never collide.
+/// The mailbox number under which the history records the recipient of the first live audio stream.
+/// It is far above the numbers of real mailboxes, so that it cannot be confused with one.
 const FIRST_STREAM_MAILBOX: u32 = 1_000_000;
-/// At the end of a test, the workload stops waiting for messages if none has been delivered for
-/// this long. It exceeds the time for a Raft election plus the time until an idle recipient
-/// switches nodes.
+/// At the end of a test, the workload stops waiting for messages if no message has been delivered
+/// for this long. The timeout is long enough for a Raft election to finish and for an idle
+/// recipient to then switch to another node.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for mailboxes to become empty after all messages were delivered. Recipients that
 /// acknowledge with WebSocket Pongs are the slowest, because they must wait for the server's Ping.
@@ -42,20 +42,21 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between retries of setup requests. It is also the interval between checks of
 /// whether a mailbox has become empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between one sender's messages during an overload fault. It is so short that only
-/// the relay's response time limits the rate.
+/// The interval between one sender's messages while the test overloads the cluster. The interval is
+/// very short, so that the sender sends as fast as the relay responds.
 const OVERLOAD_SEND_INTERVAL: Duration = Duration::from_millis(1);
 /// The ways of sending messages, which are assigned to the senders in turn.
 const TRANSPORTS: [SendMode; 3] = [SendMode::Rest, SendMode::WebSocket, SendMode::Sdk];
-/// The ways of reading and acknowledging messages, which are assigned to the mailboxes in turn.
+/// The methods that test recipients use to read and acknowledge messages. The methods are assigned
+/// to the mailboxes round-robin.
 const RECEIVE_MODES: [ReceiveMode; 4] =
     [ReceiveMode::ExplicitAck, ReceiveMode::Polling, ReceiveMode::PongAck, ReceiveMode::Sdk];
 
 /// The number of test clients and the rate at which they send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkloadConfig {
-    /// The number of mailboxes. Each recipient reads and acknowledges messages in one of 4 ways,
-    /// and each way gets an equal share of the mailboxes.
+    /// The number of mailboxes. They are divided evenly among 4 kinds of recipients, which read and
+    /// acknowledge messages in different ways.
     pub mailboxes: u32,
     /// The number of senders per mailbox. The senders are divided evenly among REST, WebSocket and
     /// the client library.
@@ -68,8 +69,8 @@ pub struct WorkloadConfig {
     pub streams: u32,
     /// The number of background device registrations per second.
     pub registrations: u32,
-    /// The number of large messages to send to devices that never read them. They keep blob files
-    /// on the nodes' disks during the test.
+    /// The number of large messages that the test sends but never reads. Nodes store large messages
+    /// in separate files (blobs), so these messages ensure that such files exist during the test.
     pub parked_blobs: u32,
 }
 
@@ -94,11 +95,14 @@ impl WorkloadConfig {
 pub struct WorkloadReport {
     /// The number of accepted messages.
     pub accepted: u64,
-    /// The number of accepted messages that were still undelivered when the drain ended.
+    /// The number of accepted messages that were still undelivered when the test stopped waiting
+    /// for them.
     pub missing: usize,
-    /// Rejections of valid requests, which a correct relay never returns.
+    /// The errors with which the relay rejected valid requests. This list is empty unless the relay
+    /// has a bug.
     pub rejections: Vec<String>,
-    /// The number of connections that were resumed on another node.
+    /// The number of times that the client library reconnected to another node and continued its
+    /// session there.
     pub resumed: ResumeCounts,
 }
 
@@ -213,8 +217,8 @@ impl Workload {
         let mut rest = sender.rest_client(self.nodes[0]);
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {
-            // Retry sending the large message, because a new cluster does not accept large messages
-            // (blobs) immediately.
+            // Retry until the relay accepts the large message, because a new cluster rejects large
+            // messages (blobs) for a short time after it starts.
             let response = rest.post("/api/v1/messages/send", &body, REQUEST_TIMEOUT).await;
             if matches!(&response, Ok(reply) if reply.status == StatusCode::ACCEPTED) {
                 return Ok(());
@@ -412,8 +416,8 @@ impl Workload {
         self.finish_with_timeout(DRAIN_TIMEOUT).await
     }
 
-    /// Finishes the workload like [`Self::finish`], but ends the drain once no message has arrived
-    /// for `drain_timeout`.
+    /// Finishes the workload like [`Self::finish`], but stops waiting for undelivered messages once
+    /// no message has arrived for `drain_timeout`.
     ///
     /// # Errors
     /// Returns an error if a client task failed or a mailbox cannot be read.
@@ -441,8 +445,9 @@ impl Workload {
         })
     }
 
-    /// Polls a mailbox until it is empty or the deadline passes, and returns the number of pending
-    /// messages. Rotates through the nodes, because each must serve every mailbox.
+    /// Polls a mailbox until it is empty or the deadline passes, and returns the number of messages
+    /// left in it. Each poll goes to the next node, because every node must be able to serve every
+    /// mailbox.
     async fn final_read(&self, device: &Device, index: usize, deadline: Instant) -> Result<u64> {
         let mut node_index = index;
         loop {

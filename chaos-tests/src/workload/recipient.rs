@@ -39,11 +39,12 @@ const MAX_ACK_BATCH: u32 = 16;
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff before connecting to the next node.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(30);
-/// The interval at which a recipient acknowledges retained messages over REST. A message is
-/// retained if only an early WebSocket Pong has confirmed it, so the relay still stores it.
+/// The interval at which a recipient uses REST to acknowledge retained messages. A recipient can
+/// confirm a message with a WebSocket Pong. If that Pong arrives early, the relay retains the
+/// message instead of deleting it.
 ///
-/// The interval is long enough for faults to affect retained messages, and short enough not to
-/// delay the end of a run.
+/// The interval is long enough that faults can affect retained messages. It is also short enough
+/// that it does not delay the end of a test run.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The way in which a test recipient reads its mailbox and acknowledges the messages.
@@ -51,8 +52,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum ReceiveMode {
     /// Reads over WebSocket and acknowledges with `ack` frames.
     ExplicitAck,
-    /// Reads over WebSocket and only replies to Pings, like an unmodified MOSA client. Uses REST to
-    /// acknowledge any messages that the relay still stores after the Pong.
+    /// Reads over WebSocket and confirms messages only by replying to Pings, like an unmodified
+    /// MOSA client. If the relay still stores a message after the Pong, the recipient acknowledges
+    /// that message over REST.
     PongAck,
     /// Polls and acknowledges over REST.
     Polling,
@@ -97,11 +99,11 @@ impl Recipient {
         }
     }
 
-    /// Periodically acknowledges messages over REST. The relay keeps a message if only an early
-    /// WebSocket Pong has confirmed it, and REST still returns that message.
+    /// Periodically uses REST to acknowledge messages that the relay still stores after a WebSocket
+    /// Pong confirmed them. The relay keeps such a message if the Pong arrived early.
     ///
-    /// Only messages that already arrived over WebSocket are acknowledged. A message that the relay
-    /// never pushes is therefore still reported as lost.
+    /// This task acknowledges only messages that have already arrived over WebSocket. So if the
+    /// relay never pushes a message over WebSocket, the test still reports that message as lost.
     async fn sweep_retained(&self) {
         for node in self.nodes.iter().cycle() {
             sleep(SWEEP_INTERVAL).await;
@@ -147,8 +149,9 @@ impl Recipient {
         }
     }
 
-    /// Returns the number of messages to acknowledge at once. It is small enough that the recipient
-    /// acknowledges some messages before each switch to another node, so it always makes progress.
+    /// Returns the number of messages to acknowledge in one request. The number is small enough
+    /// that the recipient acknowledges some messages before it switches to another node. Otherwise,
+    /// each node could deliver the same messages again.
     pub(super) fn ack_batch_size(&self) -> usize {
         (self.messages_per_node / 2).clamp(1, MAX_ACK_BATCH) as usize
     }
@@ -188,8 +191,9 @@ impl Recipient {
                 }
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // No frame arrived before the timeout, and Pongs have already confirmed all earlier
-                // messages. Switch to the next node.
+                // The recipient has received enough messages from this node, and no more frames are
+                // arriving. Pongs have already confirmed the received messages, so switch to the
+                // next node.
                 Err(_) if mode == AckMode::Pong && should_switch => return Ok(()),
                 Err(_) if unacknowledged.is_empty() => return Err(WireError::Timeout),
                 Err(_) => {
@@ -299,8 +303,9 @@ impl Recipient {
     fn record_rejection(&self, error: &WireError) {
         if let WireError::UnexpectedResponse { status, body } = error {
             let is_rejection = (400..500).contains(status) && *status != 429;
-            // Record authentication errors as wrongly rejected requests, except for `unavailable`.
-            // That code only means that the cluster had no quorum.
+            // The test's requests are valid, so record a rejection or an authentication error as a
+            // bug in the relay. The exception is the code `unavailable`, which only means that the
+            // cluster had no quorum.
             if is_rejection || body["type"] == "auth_error" && body["code"] != "unavailable" {
                 self.progress.record_rejection(format!("read: {status} {body}"));
             }

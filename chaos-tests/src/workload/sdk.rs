@@ -27,10 +27,11 @@ fn new_client(node: SocketAddr, key: &str) -> Client {
 }
 
 impl Sender {
-    /// Sends a message until it is accepted, starting with the node at `node_index`.
+    /// Sends a message with the client library, and retries until the relay accepts it. The first
+    /// attempt goes to the node at `node_index`.
     ///
-    /// Returns `None` if a node rejects it for clock skew, which the client library does not
-    /// compensate for.
+    /// Returns `None` if a node rejects the message because the clocks differ. The client library
+    /// does not adjust its timestamps in that case.
     pub(super) async fn send_with_sdk(
         &self,
         node_index: usize,

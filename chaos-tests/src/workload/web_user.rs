@@ -11,7 +11,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The timeout of one request. The response to a message can wait up to 3 s for the radio's node.
+/// The timeout of one request. When a user sends a message, the response can take up to 3 s while
+/// the relay waits for the cluster node that serves the radio.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The total time for which a web user retries a failed request before returning an error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -31,8 +32,8 @@ pub struct WebUser {
 pub fn terminal_error(error: &ClientError) -> Option<&ApiError> {
     let ClientError::Rejected(api_error) = error else { return None };
     let is_full = ["node_rate_limited", "node_queue_full"].contains(&api_error.code.as_str());
-    // Retry after `node_unknown` (an unknown radio), because a gateway may not have received a
-    // packet from that radio yet.
+    // The error `node_unknown` means that the radio is unknown. Treat it as retryable, because a
+    // gateway may not have received a packet from that radio yet.
     let is_terminal = is_full || !api_error.is_retryable() && api_error.code != "node_unknown";
     is_terminal.then_some(api_error)
 }
@@ -126,8 +127,9 @@ impl<'a> RetryState<'a> {
         session.get_or_try_init(|| MeshUser::sign_in(client.clone(), secret, name)).await
     }
 
-    /// Handles the result of one attempt of a request. Returns the response if it succeeded. After
-    /// a retryable error, waits, selects the next node and returns `None`.
+    /// Handles the result of one attempt to send a request. If the attempt succeeded, returns the
+    /// response. If it failed with a retryable error, waits for the backoff, selects the next
+    /// cluster node and returns `None`.
     async fn handle_result<T>(&mut self, response: Result<T, ClientError>) -> Result<Option<T>> {
         let error = match response {
             Ok(response) => return Ok(Some(response)),

@@ -57,7 +57,7 @@ impl Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Measure throughput with a fixed number of messages in flight (closed loop)
+    /// Measure throughput while a fixed number of sent messages wait for a response (closed loop)
     Closed {
         #[command(flatten)]
         closed: ClosedLoopFlags,
@@ -91,11 +91,11 @@ pub(crate) enum Command {
         /// Kind of client to connect
         #[arg(long, alias = "who", value_enum, default_value_t = ClientKind::Devices)]
         client_kind: ClientKind,
-        /// Nodes to connect to
+        /// Whether the clients connect to the first node only or to all nodes
         #[arg(long, alias = "at", value_enum, default_value_t = Distribution::First)]
         distribution: Distribution,
-        /// Time to hold the connections, in seconds. Connections are pinged every 25 to 45 s
-        /// (radios every 15 s)
+        /// Time to keep the connections open, in seconds. Device connections are pinged every 25 to
+        /// 45 s, and radio connections every 15 s
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
@@ -134,8 +134,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         kill: FailoverFlags,
     },
-    /// Measure memory use and closed-loop throughput with a small and a large backlog of stored
-    /// messages
+    /// Measure how a large backlog of undelivered messages affects memory use and throughput,
+    /// compared with a small backlog
     Stored {
         /// Number of messages in the large backlog
         #[arg(long, default_value_t = 1_000_000)]
@@ -143,10 +143,12 @@ pub(crate) enum Command {
         /// Number of stored messages in the small backlog, which the large backlog is compared with
         #[arg(long, default_value_t = 1_000)]
         baseline: u64,
-        /// Number of mailboxes that hold the backlog. The load uses other mailboxes
+        /// Number of mailboxes that hold the backlog of undelivered messages. Throughput is
+        /// measured on different mailboxes
         #[arg(long, alias = "stored-in", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
         backlog_mailboxes: u32,
-        /// Seconds to wait before measuring memory. Should exceed the 30 s checkpoint interval
+        /// Seconds to wait before measuring memory. Use more than 30, because nodes write their
+        /// state to disk every 30 s
         #[arg(long, default_value_t = 40)]
         settle: u64,
         /// Number of load runs per backlog size. Use 0 to measure only memory
@@ -155,7 +157,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         closed: ClosedLoopFlags,
     },
-    /// Compare closed-loop throughput with and without idle connections, in alternating runs
+    /// Measure how idle connections affect throughput, by alternating between runs with and without
+    /// idle connections
     #[command(alias = "beside")]
     IdleOverhead {
         /// Number of idle connections
@@ -184,8 +187,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         cold: ColdStartFlags,
     },
-    /// Compare entities with messages: sequential and concurrent write rates, memory use and
-    /// startup time
+    /// Compare updates of user accounts (entities) with sending messages: sequential and concurrent
+    /// write rates, memory use and startup time
     Entities {
         /// Number of concurrent updates, each to a different user account
         #[arg(long, alias = "at-once", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=20_000))]
@@ -193,35 +196,38 @@ pub(crate) enum Command {
         /// Duration of each load run in seconds
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
-        /// Number of entities (user accounts) to store. The same number of messages is stored for
-        /// comparison. Use 0 to measure only write rates
+        /// Number of user accounts to store before measuring memory use and startup time. The same
+        /// number of messages is stored for comparison. Use 0 to measure only write rates
         #[arg(long, alias = "kept", default_value_t = 1_000_000)]
         stored_count: u64,
-        /// Number of node restarts to time for each kind of data
+        /// Number of times to restart a node and measure its startup time. This is done with stored
+        /// messages, and again with stored user accounts
         #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
         starts: u32,
     },
-    /// Compare Mosaic record submissions with messages, and time author queries over 1,000 records
-    /// and over all
+    /// Compare the throughput of Mosaic records with the throughput of messages. Also measure the
+    /// latency of queries by author, in a small and a large data set
     Records {
-        /// Number of concurrent record submissions. Measured twice: with 12 authors in total, and
-        /// with one author per concurrent submission
+        /// Number of concurrent record submissions. The benchmark runs twice: first 12 authors
+        /// share these submissions, then each concurrent submission has its own author
         #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..=10_000))]
         in_flight: u32,
         /// Total number of records to submit
         #[arg(long, default_value_t = 1_000_000)]
         records: u64,
-        /// Duration of the message run and of each query run, in seconds
+        /// Duration in seconds of each measurement of message throughput or query latency
         #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
         seconds: u64,
-        /// Seconds to wait before the queries. Should exceed the 30 s checkpoint interval
+        /// Seconds to wait before measuring queries. Use more than 30, because nodes write their
+        /// state to disk every 30 s
         #[arg(long, default_value_t = 40)]
         settle: u64,
     },
     /// Run the benchmark suite and compare the results with the performance targets
     ///
-    /// Takes 30 to 45 minutes. For a shorter run, select fewer `--parts` or use `--runs 1`,
-    /// `--kills 5`, `--cold-mib 128` or `--stored 100000`.
+    /// The suite takes 30 to 45 minutes. For a shorter run, select fewer benchmarks with `--parts`.
+    /// You can also make benchmarks smaller with `--runs 1`, `--kills 5`, `--cold-mib 128` or
+    /// `--stored 100000`.
     Suite(SuiteArgs),
 }
 
@@ -250,7 +256,8 @@ pub(crate) struct SuiteArgs {
     /// Amount of message data to store before the cold start benchmark, in MiB
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
     cold_mib: u64,
-    /// Number of stored messages in the backlog benchmark
+    /// Number of undelivered messages to store in the benchmark that measures throughput with a
+    /// large backlog
     #[arg(long, default_value_t = 1_000_000)]
     stored: u64,
 }
@@ -311,9 +318,9 @@ pub(crate) struct ClosedLoopFlags {
     /// Number of messages in flight
     #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(1..))]
     in_flight: u32,
-    /// Number of sending devices. Over WebSocket each has one connection, on which the relay
-    /// processes up to 1,024 messages at a time. Over REST each message in flight has its own
-    /// connection
+    /// Number of sending devices. Over WebSocket, each device has one connection, and the relay
+    /// processes up to 1,024 messages at a time per connection. Over REST, each concurrent message
+    /// has its own connection
     #[arg(long, default_value_t = traffic::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
     #[command(flatten)]
@@ -358,10 +365,12 @@ pub(crate) struct FailoverFlags {
     /// Number of kills, rotating through the nodes. Each takes about 15 s
     #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
-    /// Total messages per second, from 96 senders to 48 mailboxes
+    /// Total send rate in messages per second. The traffic comes from 96 senders and goes to 48
+    /// mailboxes
     #[arg(long, default_value_t = failover::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Seconds of steady load before each kill, during which no node should be declared dead
+    /// Seconds of traffic without faults before each kill. The cluster should not consider any node
+    /// dead during this time
     #[arg(long, alias = "calm", default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
     steady_seconds: u64,
 }
@@ -384,7 +393,7 @@ pub(crate) struct ColdStartFlags {
     /// Number of recipient mailboxes, used round-robin
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
-    /// Number of starts to time for each kind of restart
+    /// Number of times to restart the node and measure its startup time, for each kind of restart
     #[arg(long, default_value_t = cold_start::Params::DEFAULT.starts)]
     starts: u32,
 }

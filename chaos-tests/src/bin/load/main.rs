@@ -29,7 +29,8 @@ use self::args::{Cli, Command, RateFlags, TrafficFlags};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<()> {
-    // The node processes inherit the raised limit.
+    // Raise the file descriptor limit before any node starts, so that the node processes inherit
+    // the higher limit.
     fd_limit::raise_to_max();
     // Use a single thread to leave the other cores to the nodes and to avoid cross-thread wake-ups.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -19,7 +19,8 @@ pub fn check(history: &History) -> CheckResult {
             Phase::Ok | Phase::Fail => {
                 result.checked_count += u64::from(in_flight.remove(message).is_some())
             }
-            // A send with an unknown outcome has not completed, so keep it in `in_flight`.
+            // The sender does not know whether the relay accepted this message. That does not count
+            // as a completed send, so keep the message in `in_flight`.
             Phase::Unknown => {}
         }
     }

@@ -2,8 +2,10 @@
 //! Raft group unavailable.
 //!
 //! The check uses the reported status only to learn which nodes are voters. It derives the state of
-//! nodes and links from the injected faults. The status must reflect a fault from a short detection
-//! delay after the fault took effect, until recovery starts.
+//! nodes and links from the injected faults.
+//!
+//! After a fault takes effect, the cluster gets a short time to detect the fault. From then on, the
+//! status must reflect the fault until the recovery starts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,8 +14,8 @@ use crate::{
     history::{Event, Fault, History, Operation, Phase},
 };
 
-/// The time that the cluster gets to detect a dead or paused node process. Such a process cannot
-/// respond at all, so this only needs to cover the delivery of the signal.
+/// The time that the cluster gets to detect a dead or paused node process. The time is short,
+/// because such a process stops responding as soon as the signal reaches it.
 const PROCESS_DETECTION_DELAY: Duration = Duration::from_secs(1);
 /// The time that the cluster gets to detect a disk fault or a network partition. Nodes detect a
 /// failed disk within 7 s and a partition after 3 s. The remaining time is a margin for busy
@@ -29,8 +31,8 @@ struct Outages {
 }
 
 impl Outages {
-    /// Forgets the node and link outages that `fault` may end, either by repairing them or by
-    /// replacing them with another fault.
+    /// Stops counting nodes and network links as down if `fault` may end their outage. An outage
+    /// ends when it is repaired or when another fault replaces it.
     fn on_invoked(&mut self, fault: &Fault) {
         match fault {
             Fault::HealAll | Fault::Restore { .. } => *self = Self::default(),
@@ -62,8 +64,8 @@ impl Outages {
         self.nodes.extend(fault.nodes().into_iter().map(|node| (node, at + detection_delay)));
     }
 
-    /// Returns a voter whose loss at `time` would make the Raft group unavailable, because no
-    /// remaining voter could reach a majority.
+    /// Returns a voter that the Raft group depends on at `time`, if there is one. Without that
+    /// voter, none of the remaining voters could reach a majority.
     fn critical_voter(&self, voters: &[u16], time: Duration) -> Option<u16> {
         let is_down = |node: u16| self.nodes.get(&node).is_some_and(|since| *since <= time);
         let is_cut = |from, to| self.links.get(&(from, to)).is_some_and(|since| *since <= time);

@@ -16,11 +16,13 @@ use crate::{
 
 /// Measures the downtime after each fault and checks it against the limit.
 ///
-/// Downtime is the longest gap between accepted messages, from the fault until the next fault or
-/// the end of the window. It is measured cluster-wide and per mailbox. Exceeding the limit is an
-/// anomaly only while a quorum is available. Counts the messages accepted within the windows.
+/// The measurement starts at the fault. It ends at the next fault, or after `expectation.window` at
+/// the latest. The downtime is the longest interval in this period in which the relay accepted no
+/// message. It is measured for the whole cluster and for each mailbox that had senders both before
+/// and after the fault.
 ///
-/// A mailbox is included only if it had senders both before and after the fault.
+/// A downtime above the limit is a violation only if a quorum was available. The result's
+/// `checked_count` is the number of messages accepted during the measurements.
 pub fn check(history: &History, expectation: &Expectation) -> (CheckResult, Vec<Downtime>) {
     let mut result = CheckResult::new("liveness");
     let mut downtimes = Vec::new();
@@ -147,8 +149,8 @@ fn measure_downtime(
                 activity.active_before = true;
                 continue;
             }
-            // Even a failed send shows that a client was still using the mailbox at the time of
-            // this event.
+            // A send in any phase, even a failed send, shows that a client was still using the
+            // mailbox. So extend the period in which the mailbox counts as active.
             activity.active_until = activity.active_until.max(event.at.min(window_end));
             if event.phase == Phase::Ok && event.at < window_end {
                 activity.accepted.push(event.at);
@@ -269,8 +271,8 @@ mod tests {
         assert!(downtimes[1].worst_mailbox > Duration::from_secs(4), "{downtimes:?}");
     }
 
-    /// Returns a test history in which a one-way partition is injected with the outcome `phase`. A
-    /// node is then killed, and no message is accepted for 3 s.
+    /// Returns a history for a unit test. First, a one-way partition is injected, and `phase` is
+    /// the outcome of that injection. Then a node is killed, and no message is accepted for 3 s.
     fn history_with_partition(phase: Phase) -> History {
         let partition = Fault::Partition {
             shape: "one-way".to_owned(),

@@ -1,7 +1,8 @@
-//! Checks that no message is delivered twice within one read.
+//! Checks that a recipient never receives the same message twice in one session.
 //!
-//! A read is one connection or one REST response. Heliograph's client library fails over to another
-//! node within the same read, so this check also detects duplicates after a session is resumed.
+//! A session (also called a read) is one WebSocket connection or one REST response. When
+//! Heliograph's client library moves to another node, the session continues. So this check also
+//! detects duplicates after such a failover.
 
 use std::collections::HashSet;
 
@@ -10,8 +11,10 @@ use crate::{
     history::{History, Operation, ReadId},
 };
 
-/// Checks that no sequence number of a priority is delivered twice within one read. Counts
-/// deliveries.
+/// Checks that a recipient never receives the same combination of priority and sequence number
+/// twice in one session (a WebSocket connection or a REST response).
+///
+/// The result's `checked_count` is the number of deliveries.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("duplicates");
     let mut seen: HashSet<(ReadId, u8, u64)> = HashSet::new();

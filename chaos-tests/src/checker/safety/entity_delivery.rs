@@ -8,9 +8,11 @@ use crate::{
     history::{History, Operation, Phase},
 };
 
-/// Checks that the final list of invitations contains each valid invitation exactly once. Expired
-/// and rejected invitations must be absent. The result counts the successfully created invitations
-/// that pass this check.
+/// Checks the list of invitations at the end of a test run. Each valid invitation must appear
+/// exactly once. Expired and rejected invitations must be absent.
+///
+/// The result's `checked_count` is the number of successfully created invitations that pass this
+/// check.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("entity-delivery");
     let mut created: BTreeMap<u32, (bool, Phase)> = BTreeMap::new();

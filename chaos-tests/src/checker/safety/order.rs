@@ -10,13 +10,15 @@ use crate::{
 /// Identifies a queue by its mailbox and priority.
 type QueueKey = (MailboxNumber, u8);
 
-/// Checks the order of messages in each mailbox and priority.
+/// Checks the order of messages, separately for each mailbox and priority.
 ///
-/// * First deliveries have consecutive sequence numbers from 1, except for ranges reported as
-///   skipped. After a restore from a backup, numbering continues 2³² higher.
-/// * A message sent after another one was accepted has the higher sequence number.
+/// * Messages arrive with consecutive sequence numbers, starting at 1. Numbers may be missing only
+///   if the relay reported them as skipped. After a restore from a backup, the numbers continue 2³²
+///   higher.
+/// * If message B was sent after message A was accepted, B has the higher sequence number.
 ///
-/// Redeliveries are allowed, because delivery is at-least-once. Counts first deliveries.
+/// Only the first delivery of each message is checked. Redeliveries are allowed, because delivery
+/// is at-least-once. The result's `checked_count` is the number of first deliveries.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("order");
     let mut queues: HashMap<QueueKey, SeqTracker> = HashMap::new();
@@ -43,8 +45,8 @@ pub fn check(history: &History) -> CheckResult {
 /// Tracks the sequence numbers delivered from one queue.
 #[derive(Debug, Default)]
 struct SeqTracker {
-    /// The highest sequence number that is accounted for. Every number up to it was delivered,
-    /// skipped by the relay, or reported as missing by this check.
+    /// The highest sequence number that this check has processed. Each number up to this one was
+    /// delivered, was skipped by the relay, or has already been reported as missing.
     highest: u64,
     /// The ranges of sequence numbers above `highest` that the relay announced it will never
     /// deliver. Maps the first number of each range to the last.

@@ -8,15 +8,18 @@ use crate::{
     history::{Event, History, Operation},
 };
 
-/// The time for which an old leader may still claim leadership after a newer leader was observed.
+/// The time for which an old leader may still claim leadership after the test has observed a newer
+/// leader.
 ///
 /// A leader's lease expires 1 s after its last contact with a quorum. A node that receives messages
-/// from two leaders ignores the older leader. This period is 3 times the lease duration, because
-/// the nodes share CPUs with other processes and may be delayed.
+/// from two leaders ignores the older leader. The grace period is 3 times as long as the lease,
+/// because the nodes share CPUs with other processes and may be delayed.
 const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Checks that an old leader stops claiming leadership within `STALE_LEADER_GRACE_PERIOD` after a
-/// leader with a newer term is observed. The result counts the leadership claims.
+/// Checks that an old leader stops claiming leadership soon after the test observes a leader with a
+/// newer term. The time limit is `STALE_LEADER_GRACE_PERIOD`.
+///
+/// The result's `checked_count` is the number of times that a node claimed to lead a group.
 pub fn check(history: &History) -> CheckResult {
     let mut result = CheckResult::new("single-leader");
     // For each Raft group, record every term in which a leader was observed, and the time of the

@@ -1,4 +1,5 @@
-//! Total-queue check: every accepted message is delivered, and nothing else is.
+//! Checks that the relay delivers every message that it accepted, and never delivers a message that
+//! was not sent or was rejected.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -23,14 +24,15 @@ struct SendRecord {
 /// Checks that the mailboxes deliver exactly the messages that were sent.
 ///
 /// * Every accepted message was delivered.
-/// * Every delivered message was sent with that mailbox, priority, content and sender, and was not
-///   definitely rejected.
+/// * Every delivered message has the mailbox, priority, content and sender with which it was sent.
+/// * No rejected message was delivered.
 /// * Each sequence number belongs to one message. Each message has one sequence number, unless the
 ///   cluster was restored from a backup.
-/// * No message appears in a read that started after its acknowledgement was confirmed.
-/// * No message is pending at the end.
+/// * Once the relay has confirmed the acknowledgement of a message, later sessions of the recipient
+///   do not receive that message.
+/// * All mailboxes are empty at the end.
 ///
-/// Counts accepted messages.
+/// The result's `checked_count` is the number of accepted messages.
 pub fn check(history: &History) -> CheckResult {
     let mut checker = QueueChecker::new();
     for event in &history.events {
@@ -106,8 +108,8 @@ impl QueueChecker {
         if *first_message != *message {
             self.result.add_anomaly(Anomaly::SeqReused { mailbox, priority, seq });
         }
-        // `finish` checks whether a delivered message had been rejected, because the rejection may
-        // be recorded after the delivery.
+        // Do not check here whether the relay rejected this message, because the history may record
+        // the rejection after the delivery. `finish` checks that later.
         let lookup = message.and_then(|message| Some((message, *self.sends.get(&message)?)));
         let Some((message, send)) = lookup else {
             self.result.add_anomaly(Anomaly::Unexpected { mailbox, priority, seq });
@@ -157,8 +159,8 @@ impl QueueChecker {
             }
             self.result.checked_count += u64::from(send.outcome == Phase::Ok);
         }
-        // The check is inconclusive unless every mailbox was read at the end, because only that
-        // read shows that the mailbox is empty.
+        // Only a read at the end of the test run shows that a mailbox is empty. So if any mailbox
+        // has no such read, make the result inconclusive.
         let lacks_final_read = history.events.iter().any(|event| match &event.operation {
             Operation::Send { mailbox, .. } => !self.final_reads.contains(mailbox),
             _ => false,

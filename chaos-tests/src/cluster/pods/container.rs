@@ -15,8 +15,10 @@ use anyhow::{Context as _, Result, ensure};
 use super::manifest::PodSecurityContext;
 use crate::cluster::{READY_TIMEOUT, process::Process, run_checked};
 
-/// The shell script that sets up a container's mounts and then becomes its first process. Its
-/// arguments are the root directory, `SOURCE TARGET ro|rw` triples, `--` and the command.
+/// The shell script that sets up a container's mounts and then executes the container's command.
+///
+/// The first argument is the root directory. Next come three arguments per mount:
+/// `SOURCE TARGET ro|rw`. The last arguments are `--` and the command.
 const START_SCRIPT: &str = r#"
 set -e
 root=$1; shift

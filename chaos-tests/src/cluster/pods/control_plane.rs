@@ -1,8 +1,9 @@
-//! Acts as the kubelet of every host for a real Kubernetes control plane, started by
-//! `.ci/kubernetes`.
+//! Runs pods for a real Kubernetes control plane, as the kubelet on each host normally would.
+//! `.ci/kubernetes` starts that control plane.
 //!
-//! `helm` talks to the API server, and the controllers create and delete pods. This module runs the
-//! pods that the scheduler has assigned to a host. Secrets remain local files.
+//! `helm` sends its requests to the API server, and the Kubernetes controllers create and delete
+//! pods. This module runs the pods that the scheduler has assigned to a host. Secrets are not
+//! stored in Kubernetes but in local files.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -207,8 +208,8 @@ impl PodCluster {
                 .kubectl(&["delete", "pod", name, "--force", "--wait=false"], "")
                 .map(drop);
         }
-        // Start a pod only if its phase is `Pending`. A pod that this program has stopped, and that
-        // Kubernetes has not deleted yet, must not start again.
+        // Start a pod only if its phase is `Pending`. Without this condition, a pod that this
+        // program has just stopped would start again until Kubernetes deletes it.
         if pod["status"]["phase"] == "Pending" && !self.running.contains_key(&ordinal) {
             for map in spec.volumes.iter().filter_map(|volume| volume.config_map.as_ref()) {
                 let config_map =

@@ -150,9 +150,9 @@ impl PodCluster {
                 self.create_pod(ordinal, &self.release.pod_spec()?).await?;
             }
         }
-        // If the pod template changed, recreate pods one at a time, starting with the highest
-        // ordinal. Before each pod, wait only for the already updated pods to be ready, as
-        // Kubernetes does.
+        // If the pod template changed, recreate the pods one at a time, starting with the highest
+        // ordinal. Before recreating a pod, wait until the pods that were already updated are
+        // ready. Like Kubernetes, do not wait for the other pods.
         for ordinal in old.into_iter().rev().filter(|_| template_changed) {
             self.wait_ready_from(ordinal + 1).await?;
             self.recreate_pod(ordinal).await?;
@@ -160,11 +160,11 @@ impl PodCluster {
         self.wait_ready_from(0).await
     }
 
-    /// Runs `helm uninstall` and deletes the nodes' volume claims. Stops recording the history,
-    /// because later events belong to a different cluster.
+    /// Runs `helm uninstall` and deletes the nodes' persistent volume claims. Also stops recording
+    /// events in the test's history, because later events belong to a different cluster.
     ///
     /// # Errors
-    /// Returns an error if a pod does not stop, or if uninstalling the release already deleted a
+    /// Returns an error if a pod does not stop, or if `helm uninstall` has already deleted a volume
     /// claim.
     pub async fn uninstall(&mut self) -> Result<()> {
         self.recorder = Recorder::new(Instant::now());
@@ -347,8 +347,8 @@ impl PodCluster {
         (ordinal, uid): (Option<u16>, &str),
     ) -> Result<ContainerInstance> {
         let environment = container.environment(ordinal, uid)?;
-        // Each container gets its own directory, because the path includes the name of the pod's
-        // network namespace, which is never reused.
+        // Include the name of the pod's network namespace in the path. That name is never reused,
+        // so each container gets a new directory.
         let dir = self.dir.join(netns).join(&container.name);
         let root = dir.join("root");
         fs::create_dir_all(&dir)?;

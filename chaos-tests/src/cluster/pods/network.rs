@@ -87,8 +87,9 @@ impl PodNetwork {
         ip(&["netns", "delete", netns])
     }
 
-    /// Rewrites the hosts file in place, because pods bind-mount it. Writes before truncating, so
-    /// that a concurrent reader never sees an empty file.
+    /// Updates the pods' hosts file. The file is overwritten instead of replaced, because the pods
+    /// have a bind mount of it. The new content is written before the file is truncated, so that a
+    /// concurrent reader never sees an empty file.
     fn write_hosts_file(&self) -> Result<()> {
         let mut text = String::from("127.0.0.1 localhost\n");
         for (name, address) in &self.host_entries {

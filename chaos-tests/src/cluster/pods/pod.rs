@@ -26,8 +26,8 @@ use crate::{
     wire::RestClient,
 };
 
-/// The backoff before a container's second restart. It doubles with each further restart. The first
-/// restart is immediate.
+/// The delay before a container's second restart. The first restart has no delay. After the second
+/// restart, the delay doubles each time.
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
 /// The time for which a terminating pod still receives new client connections. This simulates the
 /// delay until Kubernetes removes the pod from the Service's endpoints.
@@ -130,7 +130,8 @@ impl Pod {
         pid.context("the pod's container is not running")
     }
 
-    /// Terminates the pod like Kubernetes: sends SIGTERM, then SIGKILL after the grace period.
+    /// Terminates the pod in the same way as Kubernetes. Sends SIGTERM first, and sends SIGKILL if
+    /// the container is still running after the grace period.
     pub(super) async fn terminate(self) -> Result<()> {
         self.shutdown.cancel();
         self.task.await?

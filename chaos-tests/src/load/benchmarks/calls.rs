@@ -66,7 +66,8 @@ pub struct FrameStats {
     pub sent: u64,
     /// The number of frames that never arrived.
     pub lost: u64,
-    /// The number of frames that arrived after a later frame.
+    /// The number of frames that arrived out of order, which means after a frame that was sent
+    /// later.
     pub out_of_order: u64,
     /// The one-way latency of the frames.
     pub latency: LatencySummary,
@@ -178,8 +179,8 @@ async fn measure_forwarder(params: Params) -> Result<FrameStats> {
     run.finish(try_join_all(calls).await?)
 }
 
-/// Starts a TCP forwarder on its own thread, to resemble a separate process, and returns its
-/// address. The forwarder runs until this process exits.
+/// Starts a TCP forwarder and returns its address. The forwarder has its own thread, so that it
+/// behaves like a separate process. It runs until this process exits.
 fn spawn_forwarder(upstream_addr: SocketAddr) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     listener.set_nonblocking(true)?;

@@ -1,5 +1,5 @@
-//! Closed-loop throughput benchmark. It keeps a fixed number of messages in flight, and sends the
-//! next when one is accepted.
+//! Closed-loop throughput benchmark. A fixed number of sent messages wait for a response at all
+//! times. Whenever the relay accepts a message, the benchmark sends the next one.
 
 use std::sync::Arc;
 
@@ -101,8 +101,8 @@ impl MessageSource {
         }
     }
 
-    /// Creates a message for the next mailbox, and returns its JSON frame and its id. Every id is
-    /// new, because rejected messages are only counted and never sent again.
+    /// Creates a message for the next mailbox, and returns the message's JSON frame and id. No id
+    /// is ever reused, because the benchmark does not resend rejected messages.
     fn next_message(&mut self) -> (String, String) {
         let number = self.next;
         self.next += self.step;
@@ -112,8 +112,8 @@ impl MessageSource {
     }
 }
 
-/// Sends messages on one WebSocket so that `window` messages are waiting for a response. Reads all
-/// available responses before it writes the next batch of messages.
+/// Sends messages on one WebSocket, and keeps `window` messages waiting for a response at all
+/// times. Reads all available responses before it writes the next batch of messages.
 async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSource) -> Result<()> {
     let counters = source.counters.clone();
     let mut backoff = BackoffSlots::default();
@@ -149,8 +149,8 @@ async fn run_ws_sender(mut socket: WsClient, window: u32, mut source: MessageSou
     }
 }
 
-/// Records the response to a sent message. Returns the number of new messages that may be sent
-/// immediately: 1 if the message was accepted, and 0 if it was rejected.
+/// Records the relay's response to a sent message. Returns the number of new messages that the
+/// sender may now send: 1 if the relay accepted the message, and 0 if the relay rejected it.
 fn record_response(text: &str, counters: &Counters, backoff: &mut BackoffSlots) -> Result<u32> {
     let frame = parse_summary(text)?;
     if let ("accepted", Some(id)) = (&*frame.kind, &frame.message_id) {

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The id of the node that is restarted.
+/// The id of the node that the benchmark restarts in order to measure its startup time.
 const RESTARTED_NODE: u16 = 3;
 
 /// The parameters of the cold start benchmark.
@@ -27,13 +27,14 @@ pub struct Params {
     pub content_bytes: usize,
     /// The number of recipient mailboxes, used round-robin.
     pub mailboxes: u32,
-    /// The number of starts to time for each restart mode.
+    /// The number of times that the benchmark restarts the node and measures its startup time, for
+    /// each `RestartMode`.
     pub starts: u32,
 }
 
 impl Params {
-    /// The parameters for which the startup time targets are defined. The cluster stores 1 GiB of
-    /// messages.
+    /// The default parameters, with which the cluster stores 1 GiB of messages. The performance
+    /// targets for startup time assume these parameters.
     pub const DEFAULT: Self =
         Self { stored_bytes: 1 << 30, content_bytes: 1_024, mailboxes: 1_000, starts: 3 };
 }
@@ -42,13 +43,13 @@ impl Params {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartMode {
-    /// SIGTERM, with the node's files left in the page cache.
+    /// Stops the node with SIGTERM, and restarts it while its files are still in the page cache.
     Stop,
-    /// SIGTERM, with the node's files evicted from the page cache.
+    /// Stops the node with SIGTERM, and evicts its files from the page cache before restarting it.
     StopUncached,
-    /// SIGKILL, with the node's files left in the page cache.
+    /// Kills the node with SIGKILL, and restarts it while its files are still in the page cache.
     Kill,
-    /// SIGKILL, with the node's files evicted from the page cache.
+    /// Kills the node with SIGKILL, and evicts its files from the page cache before restarting it.
     KillUncached,
 }
 
@@ -67,7 +68,7 @@ pub struct ColdStartReport {
     pub fill_seconds: f64,
     /// The size of the node's files before the first restart, in bytes per directory.
     pub file_bytes: BTreeMap<String, u64>,
-    /// The time until the node was ready, in seconds, for each start of each restart mode.
+    /// The measured startup times in seconds, grouped by the way in which the node was restarted.
     pub starts: Vec<(RestartMode, Vec<f64>)>,
 }
 

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use crate::load::histogram::{LatencyHistogram, LatencySummary};
 
-/// The shortest gap between two clock readings that counts as a scheduling stall. Ordinary timer
-/// ticks and interrupts cause shorter gaps.
+/// The shortest interval between two clock readings that counts as a stall, which is a period in
+/// which the measuring thread could not run. Shorter intervals are ignored, because ordinary timer
+/// ticks and interrupts cause them.
 const MIN_STALL: Duration = Duration::from_millis(1);
 
 /// The scheduling stalls observed on the machine.

@@ -1,8 +1,9 @@
-//! Compares entities (replicated application records) with mailbox messages. Measures write
-//! latency, throughput, memory use and startup time.
+//! A benchmark that compares user accounts with mailbox messages. It measures write latency,
+//! throughput, memory use and startup time for both.
 //!
-//! Each entity in this benchmark is a web user's account. Each update allocates a Meshtastic packet
-//! id in the account.
+//! Accounts serve as an example of entities, the replicated records that hold all application data
+//! other than mailboxes. To update an account, the benchmark allocates a Meshtastic packet id in
+//! it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,8 +33,8 @@ use crate::{
 /// The number of user accounts that the benchmark updates in turn. Many are needed, because each
 /// account is limited to 10 requests per second.
 const ACCOUNTS: u32 = 20_000;
-/// The number of connections that create user accounts before memory use and startup time are
-/// measured.
+/// The number of concurrent connections that the benchmark uses to fill the cluster with user
+/// accounts.
 const PREFILL_CONNECTIONS: u64 = 128;
 /// The size of a stored message in bytes, chosen to be about the size of an account.
 const CONTENT_BYTES: usize = 64;
@@ -43,24 +44,26 @@ const MAILBOXES: u32 = 10_000;
 /// The parameters of the benchmark that compares entities (here, user accounts) with messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// The number of concurrent updates, each to a different entity. A concurrency of 1 is also
-    /// measured.
+    /// The number of concurrent updates, each to a different user account. The benchmark also runs
+    /// with one update at a time.
     pub concurrency: u32,
     /// The time for which the load runs before measurement starts.
     pub warm_up: Duration,
     /// The measured duration of each load run.
     pub duration: Duration,
-    /// The number of user accounts to store. The same number of messages is stored for comparison.
-    /// 0 skips the measurement of memory use and startup time.
+    /// The number of user accounts to store before measuring memory use and startup time. The same
+    /// number of messages is stored for comparison. A value of 0 skips these measurements.
     pub stored_count: u64,
-    /// The number of node restarts to time for each kind of data.
+    /// The number of times that the benchmark restarts a node and measures its startup time. This
+    /// is done with stored messages, and again with stored user accounts.
     pub starts: u32,
 }
 
 /// The results of the benchmark that compares entities (here, user accounts) with messages.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct EntitiesReport {
-    /// The comparisons with one request in flight and with many.
+    /// The throughput of account updates compared with the throughput of messages, measured with
+    /// one request at a time and with many concurrent requests.
     pub loads: Vec<ThroughputComparison>,
     /// The memory use and startup time, measured once with stored messages and once with stored
     /// user accounts.
@@ -173,7 +176,8 @@ async fn compare_throughput(
     })
 }
 
-/// Keeps `in_flight` updates to different entities in flight, and returns their latency.
+/// Continuously updates user accounts, with `in_flight` concurrent requests that each go to a
+/// different account. Returns the latency of the updates.
 async fn measure_changes(
     endpoints: &[ClientEndpoint],
     issuer: &JwtIssuer,

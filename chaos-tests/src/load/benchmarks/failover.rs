@@ -1,11 +1,12 @@
-//! Failover benchmark. It kills nodes under steady load, and measures recovery time and spurious
-//! elections.
+//! Failover benchmark. It kills nodes under steady load and measures the recovery time. It also
+//! counts unnecessary Raft elections between the kills.
 //!
-//! The clients are those of the fault tests ([`crate::workload`]). They send at a fixed pace, fail
-//! over to other nodes and record a history, so the run also checks for lost messages.
+//! The benchmark uses the same clients as the fault tests ([`crate::workload`]). These clients send
+//! at a fixed rate and fail over to other nodes. They also record their operations, so the
+//! benchmark can check for lost messages.
 //!
 //! Clients cannot see which node leads a mailbox's shard. The benchmark therefore uses enough
-//! mailboxes to cover every shard, and reports the one that recovers last.
+//! mailboxes to cover every shard, and reports the time of the mailbox that recovers last.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,8 @@ use crate::{
     workload::WorkloadConfig,
 };
 
-/// The number of mailboxes, which gives an average of 3 per shard with 16 shards.
+/// The number of mailboxes in the failover benchmark. In a cluster with 16 shards, each shard gets
+/// 3 mailboxes on average.
 const MAILBOXES: u32 = 48;
 /// The number of senders per mailbox. With two, one sender can continue while the other waits for a
 /// response from a killed node.
@@ -39,8 +41,8 @@ const MESSAGES_PER_NODE: u32 = 200;
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(4);
 /// The downtime above which the run fails.
 const MAX_DOWNTIME: Duration = Duration::from_secs(30);
-/// Responses within this time after a kill are ignored, because they may have been sent before the
-/// leader died.
+/// The benchmark ignores responses that arrive within this time after it kills a node. The old
+/// leader may have sent those responses before it died, so they do not show a recovery.
 const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(30);
 
 /// The parameters of the failover benchmark.
@@ -50,26 +52,29 @@ pub struct Params {
     pub kills: u32,
     /// The total send rate, in messages per second.
     pub rate: u32,
-    /// The fault-free time before each kill. Any election during it is spurious.
+    /// The time for which traffic runs without faults before each kill of a node. All nodes are
+    /// alive during this time, so any Raft election in it is unnecessary.
     pub steady_period: Duration,
 }
 
 impl Params {
-    /// The parameters for which the failover time targets are defined.
+    /// The default parameters. The performance targets for failover time assume these parameters.
     pub const DEFAULT: Self =
         Self { kills: 20, rate: 1_500, steady_period: Duration::from_secs(5) };
 }
 
-/// The recovery from one kill.
+/// Measurements of how the cluster recovered after one node was killed.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Failover {
     /// The id of the killed node.
     pub node: u16,
     /// The number of groups that the node led.
     pub groups_led: u32,
-    /// Milliseconds from the kill until every mailbox had accepted a message again.
+    /// The time in milliseconds from killing the node until every mailbox had accepted a message
+    /// again.
     pub recovery_ms: f64,
-    /// The number of mailboxes that accepted no message before the node was restarted.
+    /// The number of mailboxes that did not recover: they accepted no message between the kill and
+    /// the restart of the node.
     pub unrecovered_mailboxes: usize,
 }
 
@@ -152,7 +157,8 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<FailoverReport> {
     })
 }
 
-/// Returns the recovery from each kill in a history.
+/// Finds each kill of a node in a history, and measures how long the cluster took to recover from
+/// it.
 fn find_failovers(history: &History) -> Vec<Failover> {
     let faults: Vec<_> = history
         .events

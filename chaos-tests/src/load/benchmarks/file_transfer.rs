@@ -1,5 +1,5 @@
-//! File transfer benchmark. It measures the speed of one large file relative to `cp`, and the
-//! nodes' memory growth.
+//! File transfer benchmark. It uploads and downloads one large file, and compares the speed with a
+//! local `cp`. It also measures how much the nodes' memory use grows.
 
 use std::{fs::File, io::Write as _, path::Path, process::Command, time::Duration};
 
@@ -20,8 +20,8 @@ const MIB: usize = 1 << 20;
 /// The interval between samples of the nodes' memory, which is about the time to transfer one
 /// chunk.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-/// The timeout for a request or for one part of a response body. It exceeds the node's own retry
-/// time.
+/// The timeout for a request, and for receiving each part of a response body. It is longer than the
+/// time for which a node retries a request internally.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The parameters of the file transfer benchmark.
@@ -29,7 +29,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 pub struct Params {
     /// The file size, in MiB.
     pub mib: u32,
-    /// The number of 1 MiB chunks in flight. All are uploaded to the first node.
+    /// The number of 1 MiB chunks that are uploaded at the same time. All chunks go to the first
+    /// node.
     pub concurrency: u32,
 }
 
@@ -48,16 +49,17 @@ pub struct FileTransferReport {
     /// The parameters of the run.
     #[serde(flatten)]
     pub params: Params,
-    /// The upload, measured until all chunks were accepted.
+    /// The speed of the upload, measured until the relay had accepted all chunks.
     pub upload: Throughput,
-    /// The download with a single GET from the last node, including verification of every byte.
+    /// The speed of downloading the file from the last node with a single GET request. The
+    /// measurement includes the time to verify every byte.
     pub download: Throughput,
     /// The speed of copying a file of the same size with `cp`, for comparison. The copy is made
     /// next to the first node's data directory.
     pub cp: Throughput,
-    /// The `cp` including the time to sync the copy to disk.
+    /// The speed of copying the file with `cp`, including the time to sync the copy to disk.
     pub cp_synced: Throughput,
-    /// The peak growth of each node's anonymous memory (heap and stacks), in MiB.
+    /// The largest increase in each node's heap and stack memory during the file transfer, in MiB.
     pub anonymous_growth_mib: Vec<f64>,
 }
 
@@ -68,8 +70,8 @@ impl Params {
     }
 }
 
-/// The content of the test file, which repeats one random 1 MiB chunk. The first 4 bytes of each
-/// repetition hold its index.
+/// The content of the test file. The file consists of copies of one random 1 MiB chunk. In each
+/// copy, the first 4 bytes are replaced with the copy's index.
 #[derive(Clone)]
 struct FileContent(Vec<u8>);
 
@@ -85,7 +87,7 @@ impl FileContent {
         &self.0
     }
 
-    /// Returns `true` if the file contains `bytes` at `offset`.
+    /// Returns `true` if `bytes` equals the expected content of the test file at position `offset`.
     fn matches_at(&mut self, mut offset: usize, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             let expected = &self.chunk((offset / MIB) as u32)[offset % MIB..];
@@ -213,7 +215,8 @@ async fn download(
     Ok(())
 }
 
-/// Times `cp` of the test file. Returns the throughput without and with a final sync.
+/// Measures how fast `cp` copies the test file. Returns two speeds: the first for `cp` alone, and
+/// the second including the time to sync the copy to disk.
 fn measure_cp(
     directory: &Path,
     mut content: FileContent,

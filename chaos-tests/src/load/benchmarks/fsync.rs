@@ -12,8 +12,8 @@ use crate::{
     load::histogram::{LatencyHistogram, LatencySummary},
 };
 
-/// The number of bytes written before each sync. It is one page, which is also what the Raft log
-/// writes for a small batch of entries.
+/// The number of bytes that the benchmark writes before each sync. The size is one page, because
+/// the Raft log also writes one page for a small batch of entries.
 const WRITE_BYTES: usize = 4096;
 
 /// The measured latency of `fdatasync`.

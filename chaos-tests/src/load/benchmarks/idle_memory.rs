@@ -25,8 +25,8 @@ pub struct Params {
     pub client_kind: ClientKind,
     /// The distribution of connections over the nodes.
     pub distribution: Distribution,
-    /// The time to hold the connections before measuring memory. It should exceed the ping
-    /// interval, so that every connection has been pinged.
+    /// The time for which the connections stay open before the benchmark measures memory. It should
+    /// exceed the interval between keep-alive pings, so that every connection has been pinged.
     pub hold_time: Duration,
 }
 
@@ -47,17 +47,18 @@ pub struct IdleMemoryReport {
     pub held_seconds: f64,
     /// The number of idle connections that were still open at the end of the benchmark.
     pub alive: u32,
-    /// The growth in resident memory per connection on the node that holds it, in bytes.
+    /// The resident memory that one connection costs on the node that the client is connected to,
+    /// in bytes.
     pub bytes_per_connection: f64,
-    /// The growth in resident memory per connection on each other node, in bytes. `None` if all
-    /// nodes hold connections.
+    /// The resident memory in bytes that one connection costs on each node that the client is not
+    /// connected to. `None` if the clients connected to all nodes.
     pub peer_bytes_per_connection: Option<f64>,
     /// The resource usage of each node before the benchmark registered any client.
     pub initial: Vec<ProcessStats>,
     /// The resource usage of each node after all registrations were written to disk, but before the
     /// clients connected.
     pub registered: Vec<ProcessStats>,
-    /// Node statistics with all connections open.
+    /// The resource usage of each node while all idle connections were open.
     pub connected: Vec<ProcessStats>,
 }
 
@@ -115,7 +116,8 @@ enum RegisteredClients {
 }
 
 impl RegisteredClients {
-    /// Registers the clients. Radios are registered by connecting once.
+    /// Registers the devices or radios with the cluster. A radio is registered automatically on its
+    /// first connection, so each radio connects once.
     async fn register(target: &TargetCluster, params: Params) -> Result<Self> {
         if params.client_kind == ClientKind::Devices {
             return Ok(Self::Devices(
@@ -140,7 +142,8 @@ fn resident_growth(before: &[ProcessStats], after: &[ProcessStats]) -> Vec<f64> 
     before.iter().zip(after).map(|(before, after)| resident(after) - resident(before)).collect()
 }
 
-/// Returns the bytes per connection on the nodes that hold connections, and on the other nodes.
+/// Returns the memory growth per connection, in bytes. The first value is for the nodes that the
+/// clients connected to. The second value is for the other nodes, if there are any.
 fn bytes_per_connection(
     distribution: Distribution,
     connections: u32,

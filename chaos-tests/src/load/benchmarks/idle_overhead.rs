@@ -19,7 +19,8 @@ use crate::{
 pub struct Params {
     /// The total number of idle connections, spread over all nodes.
     pub connections: u32,
-    /// The number of pairs of runs.
+    /// The number of times that the benchmark measures throughput both without and with idle
+    /// connections.
     pub runs: u32,
     /// The closed-loop load to run.
     pub load: closed_loop::Params,
@@ -36,7 +37,8 @@ pub struct IdleOverheadReport {
     pub with: f64,
     /// The throughput with idle connections divided by the throughput without.
     pub ratio: f64,
-    /// The report of each run, alternating without and with idle connections.
+    /// The report of each throughput measurement. Measurements without idle connections alternate
+    /// with measurements with idle connections.
     pub loads: Vec<LoadReport>,
 }
 

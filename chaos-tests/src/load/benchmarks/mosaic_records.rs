@@ -39,13 +39,16 @@ const QUERY_LIMIT: u16 = 50;
 /// The parameters of the Mosaic records benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Params {
-    /// The number of submissions in flight, and also of messages.
+    /// The number of concurrent record submissions. The comparison benchmark sends the same number
+    /// of messages concurrently.
     pub in_flight: u32,
     /// The number of records in the large data set.
     pub records: u64,
-    /// The duration of each message run and of the query phase.
+    /// The duration of each measurement of message throughput, and of the measurement of query
+    /// latency.
     pub duration: Duration,
-    /// The time to wait before the queries, so that the records are checkpointed to disk.
+    /// The time to wait before measuring queries, so that the nodes have written the records to
+    /// disk.
     pub settle_delay: Duration,
 }
 
@@ -65,14 +68,14 @@ pub struct RateComparison {
 /// The results of the Mosaic records benchmark.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct RecordsReport {
-    /// The message and record throughput with 12 clients that each send several requests without
-    /// waiting for responses, as `load closed` does.
+    /// The throughput of messages and of Mosaic records with 12 clients. Each client sends several
+    /// requests without waiting for responses, as in the `load closed` command.
     pub pipelined: RateComparison,
-    /// The message and record throughput with many clients that each wait for a response before
-    /// sending the next request.
+    /// The throughput of messages and of Mosaic records with many clients. Each client waits for a
+    /// response before it sends its next request.
     pub sequential: RateComparison,
-    /// Records accepted per second in each round of 100,000 as the data set grows, without
-    /// pipelining.
+    /// The Mosaic records accepted per second while the data set grows, with one value per 100,000
+    /// records. Each client waits for a response before it submits its next record.
     pub records_per_second: Vec<f64>,
     /// The latency of a query for one author's latest 50 records, in a data set of 1,000.
     pub query_small_set: LatencySummary,
@@ -175,11 +178,11 @@ async fn connect(endpoint: &ClientEndpoint, number: u32) -> Result<MosaicClient>
     timeout(REQUEST_TIMEOUT, MosaicClient::connect(dial)).await?
 }
 
-/// Publishes the Mosaic records with the given numbers. The authors together keep `in_flight`
-/// submissions outstanding.
+/// Publishes the Mosaic records with the given numbers. At all times, `in_flight` submissions of
+/// all authors together are waiting for a response.
 ///
-/// Returns the records accepted per second. The measurement ends when the first author finishes,
-/// because concurrency is lower after that.
+/// Returns the number of records accepted per second. The measurement ends when the first author
+/// finishes, because fewer submissions run concurrently after that.
 async fn publish(
     endpoints: &[ClientEndpoint],
     (authors, in_flight): (u32, u32),
@@ -202,8 +205,8 @@ async fn publish(
         };
         let numbers = numbers.clone().skip(author_index as usize).step_by(authors as usize);
         let submissions = numbers.map(sign).collect::<Result<Vec<_>, _>>()?;
-        // Divide the concurrent submissions among the authors. If the division is uneven, the first
-        // authors get one more each.
+        // Divide the concurrent submissions among the authors. If there is a remainder, each of the
+        // first authors gets one extra submission.
         let window = in_flight / authors + u32::from(author_index < in_flight % authors);
         tasks.push(submit(
             connect(endpoint, author_index).await?,
@@ -218,11 +221,12 @@ async fn publish(
     Ok(count as f64 / (finished_at - started).as_secs_f64())
 }
 
-/// Submits Mosaic records so that `window` submissions are waiting for a response. Like the message
-/// benchmark, it reads all available responses before it sends the next batch.
+/// Submits Mosaic records, and keeps `window` submissions waiting for a response at all times. Like
+/// the message benchmark, this function reads all available responses before it sends the next
+/// batch.
 ///
-/// Returns the time at which it finished, and the value of the shared `accepted` counter at that
-/// time.
+/// Returns the time at which the last response arrived, and the value of the shared `accepted`
+/// counter at that time.
 async fn submit(
     mut client: MosaicClient,
     submissions: Vec<MosaicMessage>,

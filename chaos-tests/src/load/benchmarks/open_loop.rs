@@ -1,7 +1,8 @@
-//! Open-loop latency benchmark. It sends at a fixed rate, regardless of responses.
+//! Open-loop latency benchmark. It sends messages at a fixed rate and does not wait for responses.
 //!
-//! Latency is measured from each message's scheduled send time. A stall therefore affects every
-//! message that was due during it, which avoids coordinated omission.
+//! Latency is measured from each message's scheduled send time. If the relay stalls, the latency
+//! therefore rises for every message that was scheduled during the stall. This avoids the
+//! measurement error known as coordinated omission.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -27,10 +28,12 @@ use crate::{
 
 /// Maximum time to wait for responses after the last message is sent.
 const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The total message rate is divided by this value to get the number of REST connections per
-/// sender. With more connections, some would stay idle at low rates until the relay closed them.
+/// Each sender gets one REST connection for every 100 messages per second of the total rate. The
+/// number depends on the rate, because at low rates extra connections would stay idle until the
+/// relay closed them.
 const RATE_PER_REST_CONNECTION: u32 = 100;
-/// The maximum number of REST connections per sender, which gives 384 in total.
+/// The maximum number of REST connections per sender. The 12 senders together have at most 384
+/// connections.
 const MAX_REST_CONNECTIONS: u32 = 32;
 
 /// The parameters of an open-loop run.
@@ -107,8 +110,8 @@ pub async fn run(target: &TargetCluster, params: Params) -> Result<LoadReport> {
     Ok(LoadReport::new(&profile, &counters, window, drain_time))
 }
 
-/// Schedules messages on a dedicated thread. Tokio's timer has a resolution of 1 ms, which would
-/// dominate the measured latency.
+/// Queues each message at its scheduled send time. This runs on a dedicated thread instead of
+/// Tokio's timer, because that timer's 1 ms resolution would dominate the measured latency.
 struct Pacer {
     rate: u32,
     counters: Arc<Counters>,
@@ -209,8 +212,8 @@ async fn run_rest_sender(
     counters: Arc<Counters>,
 ) -> Result<()> {
     while let Some(scheduled) = queue.recv().await {
-        // `post_message` counts rejected messages. Do not back off after a rejection, because this
-        // benchmark sends at a fixed rate.
+        // Ignore the error code, because `post_message` has already counted any rejection. Do not
+        // wait after a rejection, because this benchmark sends at a fixed rate.
         let _code = post_message(&mut rest, scheduled.text, &scheduled.id, &counters).await?;
     }
     Ok(())

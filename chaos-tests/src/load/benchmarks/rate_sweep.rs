@@ -11,9 +11,9 @@ use crate::load::{
     target::TargetCluster,
 };
 
-/// The fraction of the requested message rate that the cluster must accept for the rate to count as
-/// sustained. It is below 1 because messages that have no response at the end of a run are not
-/// counted.
+/// A message rate counts as sustained if the cluster accepts at least this fraction of the
+/// requested rate. The fraction is below 1, because some messages are still waiting for a response
+/// when a run ends, and those are not counted.
 const SUSTAINED_RATIO: f64 = 0.98;
 
 /// The parameters of a rate sweep.
@@ -28,11 +28,12 @@ pub struct Params {
 /// The results of the benchmark that raises the message rate until the cluster cannot keep up.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SweepReport {
-    /// The highest sustained rate, in messages per second.
+    /// The highest tested rate that the cluster could keep up with, in messages per second.
     pub max_sustained_rate: Option<u32>,
     /// The reason why the sweep stopped early, if it did.
     pub stop_reason: Option<String>,
-    /// The report of each run. The last run may not have sustained its rate.
+    /// The report for each tested message rate. The last rate may be one that the cluster could not
+    /// keep up with.
     pub runs: Vec<LoadReport>,
 }
 
@@ -49,7 +50,8 @@ pub fn geometric_rates(from: u32, to: u32, steps: u32) -> Vec<u32> {
     rates
 }
 
-/// Runs an open loop at each rate, stopping at the first rate that is not sustained.
+/// Measures latency at each of the given send rates. Stops at the first rate that the cluster
+/// cannot keep up with.
 ///
 /// # Errors
 /// Returns an error if the rates are not in increasing order or the first run fails.

@@ -37,7 +37,8 @@ pub struct Params {
     pub settle_delay: Duration,
     /// The number of load runs per backlog size. 0 skips the throughput measurement.
     pub runs: u32,
-    /// The closed-loop load, which uses different mailboxes from the backlog.
+    /// The traffic with which throughput is measured. It goes to different mailboxes from those
+    /// that hold the stored messages.
     pub load: closed_loop::Params,
 }
 
@@ -46,17 +47,19 @@ pub struct Params {
 pub struct StageReport {
     /// The number of stored messages.
     pub messages: u64,
-    /// The time taken to send enough messages to reach this backlog size, in seconds.
+    /// The time in seconds that the benchmark needed to fill the mailboxes up to this number of
+    /// stored messages.
     pub fill_seconds: f64,
     /// The resource usage of each node immediately after the backlog of messages was sent.
     pub filled: Vec<ProcessStats>,
     /// The resource usage of each node after it had time (`settle_delay`) to write the backlog to
     /// disk.
     pub settled: Vec<ProcessStats>,
-    /// The additional time in seconds that the benchmark waited for the nodes to become idle before
-    /// it measured throughput.
+    /// The time in seconds that the benchmark waited for the nodes to become idle before measuring
+    /// throughput. This wait is in addition to `settle_delay`.
     pub idle_wait_seconds: f64,
-    /// The highest resident memory of any node after the settle delay, in MiB.
+    /// The highest resident memory of any node, in MiB. It is measured after the nodes had time
+    /// (`settle_delay`) to write the stored messages to disk.
     pub max_resident_mib: f64,
     /// The disk's sync latency before the load runs.
     pub disk: FsyncReport,

@@ -1,5 +1,5 @@
-//! Backoff for senders that keep a fixed number of messages in flight. After a rejection, a sender
-//! waits before it replaces the rejected message, so that it does not flood the relay.
+//! Backoff for benchmark senders that normally send a new message as soon as they get a response.
+//! If the response is a rejection, the sender waits first, so that it does not flood the relay.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -7,11 +7,12 @@ use tokio::time::{Instant, sleep};
 
 use super::counters::Counters;
 
-/// The number of deliveries that a sender waits for before it sends to a full mailbox again. It is
-/// 75% of a mailbox's quota of 10,000 messages.
+/// After a full mailbox rejects a message, the sender waits until this many messages have been
+/// delivered. The value is 75% of a mailbox's quota of 10,000 messages.
 ///
-/// A smaller value would fill the mailbox more often, and a full mailbox rejects every message in
-/// flight. A larger value could leave the recipient without messages to read.
+/// With a smaller value, the mailbox would become full more often, and a full mailbox rejects all
+/// messages that are on their way. With a larger value, the recipient could run out of messages to
+/// read.
 const DELIVERIES_BEFORE_RETRY: u64 = 7_500;
 /// The maximum backoff after a `mailbox_full` rejection. It equals the relay's `Retry-After` value.
 const MAX_MAILBOX_FULL_BACKOFF: Duration = Duration::from_secs(1);
@@ -20,8 +21,8 @@ const DEFAULT_BACKOFF: Duration = Duration::from_millis(100);
 /// The interval at which a sender checks whether its backoff after a rejected message has ended.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The condition for sending a new message in place of a rejected one. It is met when either the
-/// delivery count or the deadline is reached.
+/// The condition that ends a sender's wait after a rejected message. The wait ends when the total
+/// number of delivered messages reaches `delivered`, or at `deadline`, whichever comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RetryCondition {
     delivered: u64,
@@ -44,8 +45,8 @@ impl RetryCondition {
     }
 }
 
-/// A sender's active backoffs, one for each rejected message. Each backoff delays the sending of
-/// one new message.
+/// The waits that a sender has started, one for each rejected message. When a wait ends, the sender
+/// may send one new message.
 #[derive(Debug, Default)]
 pub(crate) struct BackoffSlots(Vec<RetryCondition>);
 
@@ -56,8 +57,8 @@ impl BackoffSlots {
         self.0.push(RetryCondition::for_rejection(code, delivered, Instant::now()));
     }
 
-    /// Removes the backoffs that have ended and returns their number. The sender may send that many
-    /// new messages.
+    /// Removes the backoffs that have ended, and returns how many were removed. The sender may send
+    /// one new message for each.
     pub(crate) fn release_ready(&mut self, counters: &Counters) -> u32 {
         if self.0.is_empty() {
             return 0;

@@ -45,8 +45,8 @@ pub(crate) fn message_frame(mailbox: &str, id: &str, content: &str) -> String {
     )
 }
 
-/// Builds a message id that encodes the scheduled send time, so that any receiver can compute the
-/// latency.
+/// Builds a message id that contains the message's scheduled send time. Any client that sees the id
+/// can therefore compute the latency.
 pub(crate) fn message_id(run_id: u32, sent_at: Duration, number: u64) -> String {
     format!("{run_id:08x}-{:x}-{number:x}", sent_at.as_micros())
 }
@@ -66,7 +66,8 @@ pub(crate) struct Counters {
     pub(crate) run_id: u32,
     /// The start of the run, from which all times are measured.
     pub(crate) started: Instant,
-    /// The end of the warm-up. Messages sent earlier are not measured.
+    /// The time at which the warm-up ends and the measurement starts. Messages sent before this
+    /// time are excluded from the results.
     pub(crate) measure_from: Duration,
     /// The end of the measurement. Later events are not measured.
     pub(crate) measure_until: Duration,
@@ -112,9 +113,11 @@ impl Counters {
         }
     }
 
-    /// Records the delivery of the message with sequence number `seq`, and returns the sequence
-    /// number expected next. A mailbox's numbers are consecutive, because all benchmark messages
-    /// have the same priority.
+    /// Records the delivery of the message with sequence number `seq`, and returns the next
+    /// expected sequence number.
+    ///
+    /// Sequence numbers are counted per mailbox and priority. All benchmark messages have the same
+    /// priority, so the numbers in a mailbox must be consecutive.
     pub(crate) fn record_delivered(&self, id: &str, seq: u64, expected_seq: u64) -> u64 {
         self.delivered.fetch_add(1, Ordering::Relaxed);
         if seq != expected_seq {
@@ -154,8 +157,8 @@ impl Counters {
         )
     }
 
-    /// Returns the time since a message was sent, or `None` if it is outside the measurement
-    /// window.
+    /// Returns the time since the message with this id was sent. Returns `None` if the message was
+    /// sent during the warm-up, or if the measurement has ended.
     fn measured_latency(&self, id: &str) -> Option<Duration> {
         let now = self.started.elapsed();
         let sent_at = parse_send_time(self.run_id, id)?;

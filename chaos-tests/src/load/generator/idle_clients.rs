@@ -101,8 +101,9 @@ impl IdleClients {
         Self::connect_all(endpoints, distribution, numbers, connect).await
     }
 
-    /// Registers radios by connecting and disconnecting each one. Only a few connect at a time,
-    /// because a node might keep the memory that many simultaneous connections needed.
+    /// Registers radios by connecting and disconnecting each one. Only a few radios connect at a
+    /// time. With many simultaneous connections, a node would allocate more memory and might not
+    /// release it afterward.
     pub(crate) async fn preregister_radios(
         endpoints: &[ClientEndpoint],
         distribution: Distribution,
@@ -185,8 +186,8 @@ struct SourceAddrs {
 }
 
 impl SourceAddrs {
-    /// Picks a random subnet that no node uses. Each set of clients needs a new one, because closed
-    /// ports stay in `TIME_WAIT` for a minute.
+    /// Picks a random loopback subnet that no node uses. Each set of clients needs a new subnet,
+    /// because the ports of earlier connections stay in `TIME_WAIT` for a minute.
     fn random() -> Self {
         let mut rng = rand::rng();
         Self { network: [rng.random_range(64..=250), rng.random()] }

@@ -1,4 +1,5 @@
-//! A queue of messages that are due and are waiting for one of their sender's connections.
+//! A sender's queue in the fixed-rate benchmark. A message enters the queue at its scheduled send
+//! time, and waits there until one of the sender's connections is free.
 
 use std::{
     collections::VecDeque,
@@ -45,7 +46,8 @@ impl SendQueue {
         true
     }
 
-    /// Closes the queue. Each of the `connections` consumers receives `None` once it is empty.
+    /// Closes the queue. `connections` is the number of consumers. Once the queue is empty, each
+    /// consumer receives `None`.
     pub(crate) fn close(&self, connections: usize) {
         self.available.add_permits(connections);
     }
@@ -88,8 +90,9 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap().id, "1");
         queue.close(2);
         assert_eq!(queue.recv().await.unwrap().id, "2");
-        // The queue is now closed and empty. `try_recv` must not use up the semaphore permits that
-        // wake both consumers, so both `recv` calls must still return.
+        // The queue is now closed and empty. `close` added one semaphore permit for each of the two
+        // consumers. Check that `try_recv` does not take these permits, so that both `recv` calls
+        // still return.
         assert!(queue.try_recv().is_none());
         assert!(queue.recv().await.is_none());
         assert!(queue.recv().await.is_none());

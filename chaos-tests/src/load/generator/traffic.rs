@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 /// The default number of sending devices: 4 for each of 3 nodes. With more devices, the benchmark
-/// would mostly measure socket overhead. With fewer, they would reach the relay's limit on messages
-/// in flight per connection.
+/// would mostly measure socket overhead. With fewer devices, each connection would reach the
+/// relay's limit on concurrent messages.
 pub const DEFAULT_SENDERS: u32 = 12;
 
 /// The protocol that the benchmark's clients use to reach the relay: WebSocket or REST.
