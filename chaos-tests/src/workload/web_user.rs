@@ -11,8 +11,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The timeout of one request. When a user sends a message, the response can take up to 3 s while
-/// the relay waits for the cluster node that serves the radio.
+/// The timeout of one request. When a user sends a message, the relay can wait up to 3 s to learn
+/// whether the message was queued for the radio or rejected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The total time for which a web user retries a failed request before returning an error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
