@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use rand::Rng;
 
-/// Initial backoff. A restarted process listens again within 50 ms, and redialing a dead one is
-/// cheap.
+/// The delay before the first attempt to reconnect to a peer. It is short because a restarted
+/// process listens again within 50 ms, and a failed attempt costs little.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Maximum backoff. With 2 s, a node that returns after a long outage reconnects within the time of
 /// one election.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Exponential backoff with jitter of 50% to 100%, so that nodes do not reconnect to a peer at the
-/// same moment.
+/// Exponential backoff for connection attempts. Each delay is randomly reduced by up to half, so
+/// that several nodes do not reconnect to a peer at the same moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backoff {
     attempts: u32,
@@ -30,8 +30,8 @@ impl Backoff {
         rng.random_range(ceiling / 2..=ceiling)
     }
 
-    /// Records a disconnect. Resets the backoff only if the connection lasted longer than the
-    /// maximum backoff.
+    /// Records that a connection has closed after being open for `uptime`. If `uptime` is longer
+    /// than the maximum backoff, the next delay starts from the initial value again.
     pub(crate) fn on_disconnect(&mut self, uptime: Duration) {
         if uptime > MAX_BACKOFF {
             self.attempts = 0;
@@ -54,7 +54,8 @@ mod tests {
             let delay = backoff.next_delay(&mut rng);
             assert!(
                 ceiling / 2 <= delay && delay <= ceiling,
-                "{delay:?} should be between 50% and 100% of {ceiling:?}"
+                "the delay {delay:?} should be between 50% and 100% of the current maximum \
+                 {ceiling:?}"
             );
         }
     }

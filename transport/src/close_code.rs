@@ -13,12 +13,12 @@ pub(crate) enum CloseCode {
     Shutdown,
     /// A newer connection from the same peer replaced this connection.
     Replaced,
-    /// The remote node is not in the peer list.
+    /// The remote node is not in this node's list of peers.
     NotAPeer,
     /// The peer's process has exited. This was detected by the tripwire, an idle TCP connection
     /// that the kernel closes when the process exits.
     ProcessExited,
-    /// The handshake version is unknown.
+    /// The peer's handshake frame has a version that this node does not know.
     UnknownHandshakeVersion,
     /// The peer belongs to another cluster.
     ClusterMismatch,
@@ -45,8 +45,8 @@ pub(crate) enum CloseCode {
     UnknownFrameVersion,
     /// A frame has an unknown type.
     UnknownFrameKind,
-    /// The peer closed or reset a lane (a QUIC stream that must stay open as long as the
-    /// connection).
+    /// The peer closed or reset one of the connection's long-lived QUIC streams (lanes). These
+    /// streams must stay open until the connection closes.
     LaneClosed,
     /// The peer opened more QUIC streams than the fixed number that the protocol defines for a
     /// connection.

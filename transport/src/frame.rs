@@ -30,7 +30,8 @@ pub(crate) const HEADER_BYTES: usize = PREFIX_BYTES + FIELDS_BYTES;
 /// Reason code in a rejection frame: the receiving node's handler declined to process the request.
 pub(crate) const REJECT_DECLINED: u8 = 0;
 
-/// Rejection reason: the caller has too many calls in flight.
+/// Reason code in a rejection frame: the receiving node is already serving too many requests from
+/// the caller.
 pub(crate) const REJECT_BUSY: u8 = 1;
 
 /// Reason code in a rejection frame: the receiving node's handler failed, and may have processed
@@ -86,7 +87,10 @@ impl FrameHeader {
     /// Encodes this frame header for a payload that is `payload_bytes` long. The caller must have
     /// checked that the payload does not exceed [`MAX_FRAME_BYTES`].
     pub(crate) fn encode(&self, payload_bytes: usize) -> [u8; HEADER_BYTES] {
-        assert!(payload_bytes <= MAX_FRAME_BYTES, "the limit is checked before a frame is queued");
+        assert!(
+            payload_bytes <= MAX_FRAME_BYTES,
+            "the payload size is checked against the limit before a frame is queued"
+        );
         let length = (FIELDS_BYTES + payload_bytes) as u32;
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&length.to_be_bytes());
@@ -151,7 +155,10 @@ impl FrameDecoder {
                 if partial.remaining > 0 {
                     return Ok(None);
                 }
-                let partial = self.partial.take().expect("a partial frame was matched above");
+                let partial = self
+                    .partial
+                    .take()
+                    .expect("the enclosing `if let` has checked that a partial frame exists");
                 return Ok(Some(Frame {
                     header: partial.header,
                     payload: partial.payload.freeze(),

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::frame::{Frame, FrameDecoder, FrameError};
 
-/// Decodes the input as lane frames, and checks that the result does not depend on how the input is
-/// chunked.
+/// Decodes the input as a stream of node-to-node frames. Checks that the result is the same whether
+/// the input arrives at once or in small chunks.
 pub fn frame(input: &[u8]) {
     let Some((chunk_size, bytes)) = input.split_first() else { return };
     let decode = |chunk_size: usize| -> Result<Vec<Frame>, FrameError> {
@@ -34,7 +34,7 @@ pub fn frame(input: &[u8]) {
     assert_eq!(
         encoded,
         bytes[..encoded.len()],
-        "re-encoding the frames should reproduce the input"
+        "encoding the decoded frames again should produce the original input"
     );
 }
 

@@ -45,10 +45,13 @@ pub enum IdentityError {
     #[error("the CA certificate is missing or not PEM")]
     InvalidRoots,
     /// A certificate is not valid X.509.
-    #[error("the certificate cannot be parsed")]
+    #[error("the certificate cannot be parsed as X.509")]
     Malformed,
     /// The certificate names no node of this cluster, or more than one.
-    #[error("the certificate does not name exactly one node of this cluster")]
+    #[error(
+        "the certificate must contain the name of exactly one node of this cluster, but it has \
+         none or several"
+    )]
     NoNodeName,
     /// The certificate belongs to a different node.
     #[error("the certificate belongs to node {found}, but this is node {expected}")]

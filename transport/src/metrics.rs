@@ -27,10 +27,13 @@ pub const COUNTERS: &[(&str, &str)] = &[
     (CALLS, "Calls to peers, by outcome"),
     (
         NOTIFICATIONS_DROPPED,
-        "One-way notifications to peers that were dropped before they could be queued for \
-         sending",
+        "One-way notifications to peers that were dropped because they could not be added to \
+         the send queue",
     ),
-    (HANDLER_PANICS, "Panics while handling a peer's call or notification; any panic is a bug"),
+    (
+        HANDLER_PANICS,
+        "Panics while handling a request or notification from a peer; any panic is a bug",
+    ),
     (
         SENT_BYTES,
         "Frame bytes sent to peers over QUIC, by lane (type of stream: urgent, shared, bulk)",
@@ -46,15 +49,15 @@ pub const COUNTERS: &[(&str, &str)] = &[
          transfers)",
     ),
     (DIALS_FAILED, "Failed attempts to connect to a peer"),
-    (REJECTED_HANDSHAKES, "Handshakes rejected by this node, by reason"),
+    (REJECTED_HANDSHAKES, "Handshakes with peers that this node rejected, by reason"),
     (VIOLATIONS, "Peer connections closed because of a protocol violation"),
     (
         TRIPWIRES_BROKEN,
-        "Exits of peer processes that were detected because the idle TCP connection (tripwire) \
-         to the peer closed",
+        "Number of times that this node detected the exit of a peer's process, because an idle \
+         TCP connection (tripwire) to the peer closed",
     ),
 ];
-/// Names and help texts of the gauges.
+/// Names and help texts of the transport's gauge metrics.
 pub const GAUGES: &[(&str, &str)] = &[
     (SERVED_CALLS, "Calls from peers currently being served"),
     (
@@ -71,8 +74,8 @@ pub const GAUGES: &[(&str, &str)] = &[
 /// Names and help texts of the histograms.
 pub const HISTOGRAMS: &[(&str, &str)] = &[(
     CALL_DURATION,
-    "Time from queuing a request to a peer to receiving its response, by lane (type of stream); \
-     successful calls only",
+    "Duration of successful requests to peers, from queuing the request until the response \
+     arrives, by lane (type of stream)",
 )];
 /// Label values for the outcome of a call.
 const OUTCOMES: [&str; 7] =
@@ -89,11 +92,13 @@ const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NoCommonProtocol.reason(),
     CloseCode::DuplicateIdentity.reason(),
 ];
-/// Values of the `lane` metric label, one for each type of stream to a peer. The key in
-/// `Lane::Shared` is not used as a label, because the number of keys is unbounded.
+/// Values of the `lane` metric label, one for each type of stream to a peer. All `Lane::Shared`
+/// streams use the same value, because a separate value for each of their keys would create an
+/// unlimited number of series.
 const LANES: [&str; 3] = ["urgent", "shared", "bulk"];
 
-/// Label values whose series are initialized at startup.
+/// The label values for which a metric series is created at startup. Each entry holds the metric's
+/// name, the label's name, and the label's values.
 pub const LABELS: &[(&str, &str, &[&str])] = &[
     (CALL_DURATION, "lane", &LANES),
     (LANE_QUEUE_FRAMES, "lane", &LANES),
@@ -104,8 +109,8 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (REJECTED_HANDSHAKES, "reason", &REJECTION_REASONS),
 ];
 
-/// Metric handles, resolved once per network. A lookup for each frame would cost as much as the
-/// frame itself.
+/// Handles for the transport's metrics. They are looked up once when the network is created,
+/// because a lookup for each frame would cost as much as processing the frame.
 pub(crate) struct Metrics {
     call_duration: [Histogram; 3],
     lane_queue_frames: [Gauge; 3],
@@ -130,7 +135,8 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Resolves the handles against the currently installed recorder.
+    /// Looks up the handle of each transport metric in the metrics recorder that is currently
+    /// installed.
     pub(crate) fn new() -> Self {
         let outcome = |outcome: &'static str| metrics::counter!(CALLS, "outcome" => outcome);
         let connects = |kind: &'static str| metrics::counter!(CONNECTS, "connection" => kind);

@@ -49,8 +49,8 @@ pub enum Lane {
     /// the main (control) connection to the peer.
     Urgent,
     /// One of several general-purpose streams on the main (control) connection to the peer. The
-    /// value is a key, such as a Raft group id, that selects the stream. The receiver sees only
-    /// `key % SHARED_LANES`.
+    /// caller supplies a key, such as a Raft group id, and the stream is chosen as
+    /// `key % SHARED_LANES`. The receiver sees only that remainder, and not the original key.
     Shared(u32),
     /// A separate connection for large transfers such as snapshots and files, so that they never
     /// delay the main (control) connection.
@@ -96,10 +96,13 @@ pub enum CallError {
     NotConnected(NodeId),
     /// The send queue to the peer is full, or the peer is at its limit of concurrent calls. The
     /// request was not processed. Retry after a backoff.
-    #[error("node {0} is overloaded, or the send queue to it is full")]
+    #[error(
+        "the request was not processed, because node {0} is overloaded or the send queue to \
+         that node is full"
+    )]
     Overloaded(NodeId),
     /// The payload exceeds [`MAX_FRAME_BYTES`] and was not sent.
-    #[error("payload of {bytes} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
+    #[error("the request payload of {bytes} bytes exceeds the limit of {MAX_FRAME_BYTES} bytes")]
     TooLarge {
         /// Size of the rejected payload, in bytes.
         bytes: usize,
@@ -118,7 +121,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns `true` if the peer definitely did not process the request.
+    /// Returns `true` if this error guarantees that the peer did not process the request.
     pub fn is_unprocessed(&self) -> bool {
         matches!(
             self,
@@ -134,11 +137,11 @@ pub enum NotifyError {
     /// The peer is unknown or not connected.
     #[error("node {0} is not connected")]
     NotConnected(NodeId),
-    /// The lane's queue is full.
+    /// The queue of frames that wait to be sent to the peer on this stream is full.
     #[error("the send queue to node {0} is full")]
     Overloaded(NodeId),
     /// The payload exceeds [`MAX_FRAME_BYTES`].
-    #[error("the payload is too large")]
+    #[error("the notification's payload is too large to send to a peer")]
     TooLarge,
 }
 
@@ -148,7 +151,7 @@ pub enum NotifyError {
 /// [`Network::shutdown`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerEvent {
-    /// The control connection to the peer is established.
+    /// The main (control) connection to the peer is established.
     Connected(NodeId),
     /// The main (control) connection to the peer closed. Calls that were waiting for a response
     /// failed with [`CallError::ConnectionLost`].

@@ -61,7 +61,9 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Returns this release's capabilities with the given boot id and features.
+    /// Returns the capabilities that a process of this release advertises to peers. `boot_id` is a
+    /// random number that identifies the process, and `features` is the bit set of features that it
+    /// supports.
     pub fn new(boot_id: u64, features: u64) -> Self {
         let build = env!("CARGO_PKG_VERSION").into();
         Self { protocols: ProtocolRange::CURRENT, features, boot_id, build }
@@ -73,7 +75,8 @@ impl Capabilities {
         Self { protocols: ProtocolRange::V1, features: 0, boot_id: 0, build: "".into() }
     }
 
-    /// Returns the build name, truncated for the wire.
+    /// Returns the software version (`build`) as bytes, shortened to the maximum length that the
+    /// handshake allows.
     pub(crate) fn build_bytes(&self) -> &[u8] {
         let bytes = self.build.as_bytes();
         &bytes[..bytes.len().min(MAX_BUILD_BYTES)]
@@ -103,8 +106,8 @@ impl PeerInfo {
         Ok(Self { protocol, capabilities })
     }
 
-    /// Returns `true` if `other` has a different boot id than the connected peer. Returns `false`
-    /// if either boot id is unknown.
+    /// Returns `true` if `other` comes from a different process than the connected peer. Processes
+    /// are compared by their random `boot_id`. Returns `false` if either `boot_id` is unknown.
     pub(crate) fn is_other_process(&self, other: &Capabilities) -> bool {
         let (current, new) = (self.capabilities.boot_id, other.boot_id);
         current != 0 && new != 0 && current != new
@@ -114,8 +117,8 @@ impl PeerInfo {
 /// Two nodes have no protocol version in common, because their releases are too far apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "no protocol in common: one node supports versions {local}, the other {remote}; upgrade \
-     through a release that supports both"
+    "no protocol in common: one node supports protocol versions {local}, and the other supports \
+     {remote}; first upgrade to an intermediate release that supports both"
 )]
 pub(crate) struct ProtocolMismatch {
     pub(crate) local: ProtocolRange,
@@ -162,13 +165,13 @@ mod tests {
         assert_eq!(info, PeerInfo { protocol: 1, capabilities: Capabilities::v1() });
         assert!(
             !info.is_other_process(&Capabilities::new(9, 0)),
-            "protocol 1 has no boot id to distinguish processes"
+            "protocol version 1 has no boot id, so it should never report a different process"
         );
         let info = PeerInfo::negotiate(&pinned, Capabilities::new(8, 3)).unwrap();
         assert_eq!(
             info.capabilities,
             Capabilities::v1(),
-            "protocol 1 should carry no capabilities in either direction"
+            "with protocol version 1, neither node should learn the other node's capabilities"
         );
     }
 

@@ -21,8 +21,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// First bytes that a node sends after it opens a tripwire (the TCP connection for crash
-/// detection). The last byte is the protocol version. The authentication token follows.
+/// The first bytes that a node sends on a new tripwire (the TCP connection for crash detection).
+/// The last of these bytes is the protocol version. The node sends its authentication token next.
 const PREFACE: &[u8; 5] = b"HGTW\x01";
 
 /// Byte that the listening node sends to confirm that the connecting node's authentication token is
@@ -41,7 +41,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// the number of nodes that reconnect at once.
 pub(crate) const MAX_PENDING_HANDSHAKES: usize = 64;
 
-/// TCP keepalive interval. 30 s is below the idle timeout of firewalls.
+/// Interval between TCP keepalive packets. 30 s is short enough to prevent firewalls from closing
+/// the idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Delay after a failed accept. Without free file descriptors, an immediate retry would fail again.
@@ -126,8 +127,9 @@ impl Listener {
         })
     }
 
-    /// Makes `token` valid for authenticating a tripwire (the TCP connection for crash detection).
-    /// At most one authenticated connection at a time can wait in the returned registration.
+    /// Registers `token`, so that a peer can use it to authenticate a tripwire (the TCP connection
+    /// for crash detection). The returned registration receives the authenticated connections. At
+    /// most one connection can wait there at a time.
     pub(crate) fn register(self: &Arc<Self>, token: Token) -> TokenRegistration {
         let (sender, streams) = mpsc::channel(1);
         self.expected.lock().push((token.clone(), sender));
@@ -153,8 +155,8 @@ impl Listener {
                             timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
                         if !matches!(result, Ok(Ok(()))) {
                             tracing::debug!(
-                                "dropped unauthenticated tripwire connection (TCP connection \
-                                 for crash detection)"
+                                "closed an incoming TCP connection for crash detection \
+                                 (tripwire), because it did not authenticate"
                             );
                         }
                         drop(permit);
@@ -163,7 +165,8 @@ impl Listener {
                 Err(error) => {
                     tracing::warn!(
                         %error,
-                        "failed to accept tripwire connection (TCP connection for crash detection)"
+                        "failed to accept an incoming TCP connection for crash detection \
+                         (tripwire)"
                     );
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }

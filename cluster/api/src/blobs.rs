@@ -44,11 +44,11 @@ pub enum BlobError {
     #[error("not enough disk space for blobs, try again later")]
     NoSpace,
     /// A quorum, or a replica that stores the blob, did not respond in time. Safe to retry.
-    #[error("too few replicas are reachable, try again")]
+    #[error("too few replicas are reachable to complete the blob operation, try again")]
     Unavailable,
     /// Chunks are missing or differ between replicas. Write them again, then finish the upload
     /// again.
-    #[error("the upload is missing chunks, upload them again")]
+    #[error("the upload is missing chunks, upload those chunks again")]
     Incomplete,
     /// No row references the blob any more, or its upload took more than a day.
     #[error("the blob was deleted or its upload has expired")]
@@ -112,10 +112,10 @@ pub trait BlobService: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, ()>;
 
-    /// Reads the start of a byte range of a blob.
+    /// Reads the first part of the byte range `range` from a blob.
     ///
-    /// The read stops at the end of the first chunk in the range, which bounds memory use. The
-    /// result is empty at the end of the blob.
+    /// To limit memory use, one call returns data from only one chunk: the first chunk that
+    /// overlaps the range. The result is empty at the end of the blob.
     fn read<'a>(
         &'a self,
         owner: &'a EntityId,

@@ -68,12 +68,13 @@ impl Default for ClientPolicy {
         const DAY: Duration = Duration::from_secs(24 * 60 * 60);
         Self {
             max_content_bytes: DEFAULT_MAX_CONTENT_BYTES,
-            // The MOSA specification prescribes 30 days.
+            // The specification of the MOSA client protocol prescribes a default time to live of 30
+            // days.
             default_ttl: 30 * DAY,
             max_ttl: 90 * DAY,
-            // A phone sends under 10 requests/s, and a gateway for 100 devices under 1,000. The
-            // default request rate limit is higher, so it only stops clients that are out of
-            // control.
+            // A phone sends fewer than 10 requests per second, and a gateway for 100 devices sends
+            // fewer than 1,000. The default rate limit is higher than both, so it only stops
+            // clients that misbehave.
             requests_per_second: 2_000,
             requests_burst: 10_000,
             dedup_window: Duration::from_secs(60 * 60),
@@ -89,7 +90,8 @@ impl Default for ClientPolicy {
             // shared IP address of a school or proxy needs a higher limit.
             registrations_per_hour: 20,
             registrations_burst: 10,
-            // This limit allows 200 people with one phone each to share an IP address.
+            // The default connection limit allows 200 people with one phone each to share an IP
+            // address.
             max_connections_per_address: 200,
             max_sender_messages: 5_000,
             max_sender_bytes: 64 * 1024 * 1024,

@@ -15,7 +15,7 @@ pub struct DeviceLink {
     /// A short prefix that is added to the content of each message that is copied to the linked
     /// device.
     pub content_prefix: Bytes,
-    /// A few bytes that the linked device sent when the two devices were linked. The cluster does
-    /// not interpret them.
+    /// A few bytes of data that the other device supplied when the link was created. The cluster
+    /// stores this data but does not interpret it.
     pub peer_data: Bytes,
 }

@@ -18,8 +18,8 @@ pub enum Feature {
     Blobs,
     /// Messages can carry frontend metadata in addition to their content.
     MessageMetadata,
-    /// A device that registered without a signature may repeat its registration, but only until it
-    /// uses an API key for the first time.
+    /// A device that registered without a signature may register again without a signature. This is
+    /// allowed only until the device uses an API key for the first time.
     ReregisterUntilFirstUse,
     /// Devices can filter senders, each sender is limited to a share of a mailbox, and senders can
     /// cancel messages.

@@ -11,16 +11,17 @@ use crate::Env;
 const MIN_DIGITS: usize = 32;
 /// Maximum number of hex digits in a code. Longer codes add no security.
 const MAX_DIGITS: usize = 128;
-/// Minimum number of distinct digits in a code. All of 10 million random codes met this minimum,
-/// but hand-made codes often do not.
+/// Minimum number of different digits in a recovery code. This rejects many codes that a person has
+/// invented. In a sample of 10 million random codes, every code met this minimum.
 const MIN_DISTINCT_DIGITS: usize = 8;
-/// Time for which a code stays valid after a signed request replaces it (two weeks).
+/// Time for which a recovery code stays valid after a signed request has replaced it (two weeks).
 ///
-/// Without a grace period, a thief with the phone could immediately invalidate the owner's written
-/// code. Two weeks let a traveling owner get home, and old codes still expire.
+/// Without this grace period, a thief who has the phone could immediately invalidate the code that
+/// the owner wrote down. Two weeks are long enough for a traveling owner to get home and use that
+/// code.
 const REPLACED_CODE_GRACE_PERIOD_MS: u64 = 14 * 24 * 60 * 60 * 1000;
-/// Maximum number of codes per device, including those in their grace period. Users need no more,
-/// and all codes must fit in the device's row.
+/// Maximum number of recovery codes per device, including replaced codes that are still valid. The
+/// limit is low because users need only a few codes, and all codes must fit in the device's row.
 const MAX_CODES: usize = 5;
 
 /// A recovery code of at least 32 random hexadecimal digits. Never logged.
@@ -80,8 +81,8 @@ impl fmt::Debug for RecoveryCode {
 pub enum RecoveryProof {
     /// The client presents a valid recovery code, which is then used up.
     Code(RecoveryCode),
-    /// The client proved that it owns this public key, which must be the device's. The previous
-    /// code stays valid for two weeks.
+    /// The client proved that it owns this public key. The key must be the device's public key. The
+    /// device's previous recovery code stays valid for two more weeks.
     PublicKey([u8; 32]),
 }
 
@@ -128,7 +129,8 @@ impl RecoveryCodes {
     /// the caller may be the thief.
     pub fn redeem(&mut self, hash: &[u8; 32], now_ms: u64) -> bool {
         self.0.retain(|code| code.is_valid(now_ms));
-        // Compare every hash in constant time to avoid a timing leak.
+        // Compare the hash with every stored hash in constant time, so that the response time
+        // reveals nothing about the stored codes.
         let matching = self.0.iter().enumerate().filter(|(_, code)| code.matches_hash(hash));
         match matching.map(|(index, _)| index).next_back() {
             Some(index) => {
@@ -139,8 +141,10 @@ impl RecoveryCodes {
         }
     }
 
-    /// Sets a new code, authorized by the `presented` code, or by a signature if that is `None`.
-    /// The call is idempotent.
+    /// Sets a new recovery code. The call is idempotent.
+    ///
+    /// `presented` is an existing code that authorizes the change. If `presented` is `None`, the
+    /// change is authorized by the request's signature.
     ///
     /// # Errors
     /// Returns [`SetCodeError::Unknown`] if the presented code is invalid, and
@@ -229,14 +233,15 @@ mod tests {
         assert_eq!(
             codes.set(&[2; 32], Some(&OWNER_CODE), 1),
             Ok(()),
-            "a retry after a lost response should succeed"
+            "setting the same recovery code again, as a retry does, should succeed"
         );
         assert_eq!(codes.set(&[3; 32], Some(&OWNER_CODE), 1), Err(SetCodeError::Unknown));
         assert!(!codes.redeem(&OWNER_CODE, 2) && codes.redeem(&[2; 32], 400 * DAY_MS));
         assert!(!codes.redeem(&[2; 32], 400 * DAY_MS) && codes.is_empty());
     }
 
-    /// A thief who has the phone also has its private key and API keys.
+    /// A thief who has the phone also has the device's private key and API keys. Even so, the
+    /// owner's recovery code must stay valid for two weeks after the thief replaces it.
     #[test]
     fn stolen_key_cannot_invalidate_owner_code_for_two_weeks() {
         let is_owner_code_valid =

@@ -59,7 +59,7 @@ macro_rules! settings {
         }
 
         impl Setting {
-            /// The name and description of every setting.
+            /// The name and description of every runtime setting, as `(name, description)` pairs.
             pub const ALL: &[(&str, &str)] = &[$(($name, concat!($($about),+))),+];
 
             /// Returns the setting's name, as operators write it.
@@ -203,7 +203,7 @@ const NONE: &str = "none";
 mod size_or_none {
     use super::{NONE, size};
 
-    pub(super) const EXPECTED: &str = "a size such as 64KiB or 2MiB, or none";
+    pub(super) const EXPECTED: &str = "a size such as 64KiB or 2MiB, or `none` for no limit";
 
     pub(super) fn read(text: &str) -> Option<u64> {
         if text == NONE { Some(0) } else { size::read(text) }
@@ -229,7 +229,7 @@ mod number {
 mod number_or_none {
     use super::{NONE, number};
 
-    pub(super) const EXPECTED: &str = "a whole number, or none";
+    pub(super) const EXPECTED: &str = "a whole number, or `none` for no limit";
 
     pub(super) fn read(text: &str) -> Option<u32> {
         if text == NONE { Some(0) } else { number::read(text) }
@@ -333,7 +333,7 @@ mod switch {
 mod admission {
     use super::RegistrationPolicy;
 
-    pub(super) const EXPECTED: &str = "open, signed, invite or closed";
+    pub(super) const EXPECTED: &str = "one of open, signed, invite or closed";
 
     const NAMES: [(&str, RegistrationPolicy); 4] = [
         ("open", RegistrationPolicy::Open),

@@ -28,8 +28,9 @@ impl Subnet {
     pub fn private() -> Vec<Self> {
         let networks =
             ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
-        let networks =
-            networks.map(|network| network.parse().expect("the literals are valid networks"));
+        let networks = networks.map(|network| {
+            network.parse().expect("the hard-coded private address ranges are valid networks")
+        });
         Self::LOOPBACK.into_iter().chain(networks).collect()
     }
 

@@ -14,7 +14,7 @@ pub struct Span {
     pub stage: TraceStage,
     /// The duration of the message processing stage that this span measures.
     pub duration: Duration,
-    /// Time that has passed since the end of the processing stage that this span measures.
+    /// How long ago this stage of the message's processing ended.
     pub ended_ago: Duration,
     /// Additional attributes of the trace span, as name-value pairs.
     pub attributes: Vec<(&'static str, AttributeValue)>,
@@ -24,14 +24,16 @@ pub struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum TraceStage {
-    /// The time from the sender's request to the response, on the node that received the request.
+    /// The time between receiving the sender's request and responding to it. Measured on the node
+    /// that received the request.
     Accept,
     /// The time to respond to a repeated send request, whose message was already accepted earlier.
     Duplicate,
     /// The time until the message is committed and added to the mailbox. Measured on the leader of
     /// the recipient's shard.
     Store,
-    /// The time until the message is written to disk. Measured on each replica.
+    /// The time that it takes to write the message to disk. Each replica measures this time
+    /// separately.
     Disk,
     /// The time that the message waited in the mailbox before it was passed to the recipient, over
     /// a connection or in response to a request.

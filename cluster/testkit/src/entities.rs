@@ -54,10 +54,12 @@ impl InMemoryEntities {
 #[derive(Default)]
 struct State {
     entities: BTreeMap<EntityId, TestEntity>,
-    /// The responses of applied changes, for deduplication.
+    /// The response of each change that has been applied. A duplicate of the change gets the stored
+    /// response.
     responses: BTreeMap<(EntityId, ChangeCause), Option<Bytes>>,
     keys_generated: u128,
-    /// Signals a change to any entity, so watchers may get spurious notifications.
+    /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
+    /// though its own entity has not changed.
     changes: watch::Sender<()>,
 }
 
@@ -74,8 +76,9 @@ impl State {
         }
         let shard = entity.key.as_str().bytes().map(u16::from).sum::<u16>() % SHARDS;
         let index = self.entity(&index::entity_id(entity.kind, shard));
-        let (next, _) =
-            index.transact(index::next_seq).expect("the index's sequence row is an integer");
+        let (next, _) = index
+            .transact(index::next_seq)
+            .expect("the row that holds the index's next sequence number is an integer");
         index.apply(&ChangeSet { rows: update.rows(&entity.key, next), ..ChangeSet::default() });
     }
 

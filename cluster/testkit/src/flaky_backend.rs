@@ -47,7 +47,8 @@ impl EntityBackend for FlakyBackend {
             return self.inner.propose(entity, proposal, deadline);
         }
         Box::pin(async move {
-            // Discard the first response to simulate its loss.
+            // Submit the proposal twice and discard the first response, to simulate a retry after a
+            // lost response.
             let _ = self.inner.propose(entity, proposal.clone(), deadline).await;
             self.inner.propose(entity, proposal, deadline).await
         })

@@ -189,7 +189,8 @@ pub const PANIC_MESSAGE_ID: &str = "panic";
 #[derive(Default)]
 struct State {
     devices: HashMap<DeviceId, [u8; 32]>,
-    /// Devices that have never proved their public key with a signature.
+    /// The devices that have never signed a registration, so they have not proved that they own
+    /// their public key.
     unproven: HashSet<DeviceId>,
     /// Devices that have never signed a registration and have never used an API key.
     unused: HashSet<DeviceId>,
@@ -210,11 +211,13 @@ struct State {
     banned_networks: Vec<Subnet>,
     ice_server_urls: [Vec<String>; 2],
     resume_url: Option<String>,
-    /// Resume tickets. The value becomes `None` when the ticket is redeemed.
+    /// The issued resume tickets, which let a client reconnect without its API key. Each ticket
+    /// maps to its device, or to `None` once the ticket has been used.
     tickets: HashMap<String, Option<Principal>>,
     sent_order: Vec<MessageId>,
     devices_to_wake: VecDeque<DeviceId>,
-    /// Maps a new API key to the id of the old key that its first use revokes.
+    /// Maps each replacement API key to the id of the old key. The old key is revoked when the
+    /// replacement is first used.
     revoke_on_first_use: HashMap<String, u64>,
 }
 
@@ -229,7 +232,8 @@ struct Mailbox {
     contacts: HashMap<DeviceId, ContactState>,
     cancelled: HashSet<u64>,
     is_push_enabled: bool,
-    /// Receipts to send on acknowledgement, by the position of the original message.
+    /// The delivery receipts to send when a message is acknowledged. The map's key is the priority
+    /// and sequence number of that message.
     receipts: HashMap<(Priority, u64), NewMessage>,
 }
 
@@ -568,8 +572,8 @@ impl State {
         }
     }
 
-    /// Checks a file against the recipient's limits. Unregistered recipients always get the default
-    /// limits.
+    /// Checks whether the recipient would accept a file, and returns how long the file may be kept.
+    /// For an unregistered recipient, this fake always uses fixed limits of 1 MiB and 1 day.
     fn check_quota(&self, request: &QuotaCheck) -> Result<Duration, RelayError> {
         let Some(recipient) = &request.recipient else { return Ok(self.client_policy.max_ttl) };
         let mailbox = self.mailboxes.get(recipient);
@@ -795,7 +799,7 @@ impl Messaging for InMemoryRelay {
             assert_ne!(
                 message.message_id.as_str(),
                 PANIC_MESSAGE_ID,
-                "panic requested by the test"
+                "the fake relay panics on purpose, because the test sent PANIC_MESSAGE_ID"
             );
             self.state.lock().sent_order.push(message.message_id.clone());
             self.sends_started.fetch_add(1, Ordering::SeqCst);

@@ -8,8 +8,8 @@ use heliograph_cluster_api::entities::{
     RowRange, Transaction, TxnError, decode, encode, run_locally,
 };
 
-/// An in-memory entity for tests. It fetches as few rows as possible, so a transaction is rerun for
-/// every row that it reads.
+/// An in-memory entity for testing transactions. It gives a transaction as few rows as possible at
+/// a time. The transaction's closure therefore runs again for each row that it reads.
 #[derive(Clone, Debug)]
 pub struct TestEntity {
     entity: EntityId,

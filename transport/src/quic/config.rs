@@ -23,10 +23,11 @@ pub(crate) const MAX_LANE_FRAMES: usize = 16_384;
 /// of the maximum size.
 const MAX_LANE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum concurrent calls served for one peer.
+/// Maximum number of requests from one peer that this node serves at the same time.
 ///
-/// Clients can have about 25,000 calls in flight per node, mostly waiting reads. The remaining 25%
-/// is left for internal calls, so that client load cannot stall Raft.
+/// Client traffic can cause about 25,000 concurrent requests per node, mostly reads that wait for
+/// messages. The limit leaves about 25% for the cluster's internal requests, so that client load
+/// cannot stall Raft.
 pub const MAX_CALLS_PER_PEER: usize = 32_768;
 
 /// Size of the UDP socket buffers. 4 MiB covers a 30 ms process pause at 1 Gbit/s. The kernel caps
@@ -36,8 +37,8 @@ const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Timeouts and resource limits of a QUIC network.
 #[derive(Clone, Debug)]
 pub struct QuicLimits {
-    /// Time without packets after which a connection closes. The keep-alive interval is 20% of this
-    /// value.
+    /// A connection closes if no packets arrive for this long. Keep-alive packets are sent at 20%
+    /// of this interval.
     pub idle_timeout: Duration,
     /// Maximum frames in the send queue of one lane (a QUIC stream to a peer). Further calls fail
     /// with [`crate::CallError::Overloaded`].
@@ -88,7 +89,7 @@ pub struct QuicConfig {
 #[non_exhaustive]
 pub enum BindError {
     /// The certificate is invalid or does not belong to this node.
-    #[error("invalid node identity: {0}")]
+    #[error("invalid node identity (certificate or private key): {0}")]
     Identity(#[from] IdentityError),
     /// The key, certificate and CA do not match or are not supported.
     #[error("invalid TLS configuration: {0}")]
@@ -97,10 +98,10 @@ pub enum BindError {
     #[error("invalid CA certificate: {0}")]
     Roots(#[from] VerifierBuilderError),
     /// The TLS provider lacks the cipher suite for QUIC's initial packets.
-    #[error("the TLS provider has no cipher suite for QUIC")]
+    #[error("the TLS library does not provide the cipher suite that QUIC requires")]
     CipherSuite,
     /// The idle timeout exceeds the maximum that QUIC can encode.
-    #[error("the idle timeout is out of range")]
+    #[error("the idle timeout is longer than the maximum that QUIC supports")]
     IdleTimeout,
     /// A socket operation failed.
     #[error("{operation}: {source}")]

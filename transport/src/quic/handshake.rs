@@ -25,19 +25,19 @@ use crate::{
 /// index of the lane within its connection.
 const LANE_VERSION: u8 = 1;
 
-/// Maximum time that a QUIC handshake waits for the tripwire (the TCP connection for crash
-/// detection) to open.
+/// Maximum time that the handshake with a peer waits for the TCP connection for crash detection
+/// (the tripwire) to open.
 ///
-/// After this time, the handshake continues and the tripwire is retried later. If a firewall blocks
-/// TCP, each new QUIC connection is delayed by this time.
+/// After this time, the handshake continues without the TCP connection, which is attempted again
+/// later. If a firewall blocks TCP, each new QUIC connection is therefore delayed by this time.
 const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The reason that a connection could not be established.
+/// The reason why a connection to or from a peer could not be established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandshakeError {
-    #[error("cannot resolve the peer's address")]
+    #[error("cannot resolve the peer's host name to an IP address")]
     Resolve(#[source] io::Error),
-    #[error("the peer's host name resolves to no usable IP address")]
+    #[error("the peer's host name has no IP address that this node can use")]
     NoAddress,
     #[error("cannot dial: {0}")]
     Dial(#[from] quinn::ConnectError),
@@ -49,13 +49,15 @@ pub(super) enum HandshakeError {
     Rejected(CloseCode),
     #[error("handshake rejected: {0}")]
     Protocol(#[from] ProtocolMismatch),
-    #[error("a handshake stream ended early")]
+    #[error("a QUIC stream ended early, before the handshake with the peer was complete")]
     Stream,
     #[error(
         "cannot generate a random token to authenticate the TCP connection for crash detection"
     )]
     Randomness,
-    #[error("the peer connected only to ask this node to connect back to it")]
+    #[error(
+        "the peer's connection was only a request for this node to open a connection to the peer"
+    )]
     DialBackRequested,
 }
 
@@ -95,8 +97,9 @@ pub(super) async fn dial(
 
 /// Asks a peer with a lower node id to connect to this node immediately.
 ///
-/// Only the node with the lower id may open a lasting connection. The peer acknowledges the request
-/// by closing this node's connection with the code `WrongDirection`.
+/// Of two nodes, only the one with the lower id may open a lasting connection. This node therefore
+/// makes the request by opening a temporary connection. The peer confirms the request by closing
+/// that connection with the code `WrongDirection`.
 pub(super) async fn request_dial_back(
     shared: &Shared,
     peer: &Peer,
@@ -129,7 +132,8 @@ async fn with_deadline<T>(
     timeout_at(deadline, future).await.unwrap_or(Err(HandshakeError::Timeout))
 }
 
-/// Closes the connection with the matching close code if the handshake failed.
+/// If the handshake failed, closes the connection with the close code that corresponds to the
+/// error. Returns `result` unchanged.
 fn close_on_error<T>(
     shared: &Shared,
     connection: &Connection,

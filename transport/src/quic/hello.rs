@@ -23,7 +23,8 @@ use crate::{
 /// The version of the handshake frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HelloVersion {
-    /// The original format, with a fixed length and no capabilities.
+    /// The original format of the handshake frame. It has a fixed length, and does not include the
+    /// sender's protocol versions or features.
     V1,
     /// The format that adds the sender's capabilities to the handshake frame. Decoders ignore
     /// unknown trailing bytes, so later releases can append fields.
@@ -47,7 +48,8 @@ pub(super) const PREFIX_BYTES: usize = 2;
 /// with the same fields.
 const V1_BODY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
 
-/// Size of the capability fields that precede the build name.
+/// Size in bytes of the fixed-length capability fields in a handshake frame. The software version
+/// string, which has a variable length, follows these fields.
 const CAPABILITIES_BYTES: usize = 2 + 2 + 8 + 8 + 1;
 
 /// Maximum body size in any version. This bounds how much a peer can make this node read.
@@ -84,7 +86,8 @@ pub(super) struct Hello {
     /// The port and authentication token for opening the tripwire (the TCP connection for crash
     /// detection). Only the node that accepts a main (control) connection sends them.
     pub(super) tripwire: Option<(u16, Token)>,
-    /// The sender's capabilities. For a version 1 frame, these are the implied defaults.
+    /// The protocol versions and features that the sender supports. A version 1 frame does not
+    /// contain this information, so default values are used.
     pub(super) capabilities: Capabilities,
 }
 
@@ -203,8 +206,8 @@ pub(crate) fn fuzz(body: &[u8]) {
         let bytes = hello.encode(version);
         let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
         assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
-        // The re-encoded frame may be shorter than the input, because the decoder ignores unknown
-        // trailing bytes.
+        // The decoder ignores unknown bytes at the end of the input. Encoding the decoded frame
+        // again may therefore produce fewer bytes than the input had.
         assert!(reencoded.len() <= body.len());
         assert_eq!(Hello::decode(version, reencoded), Ok(hello));
     }
@@ -295,7 +298,11 @@ pub(super) mod tests {
         let mut bytes = sample(Capabilities::v1()).encode(HelloVersion::V1);
         bytes.push(0);
         let decoded = Hello::decode(HelloVersion::V1, &bytes[PREFIX_BYTES..]);
-        assert_eq!(decoded, Err(HelloError::Malformed), "version 1 should reject trailing bytes");
+        assert_eq!(
+            decoded,
+            Err(HelloError::Malformed),
+            "a version 1 handshake frame with extra bytes at the end should be rejected"
+        );
     }
 
     #[test]

@@ -59,17 +59,20 @@ use crate::{
 /// streams are open. 3 s is enough for four round trips and two TLS signatures on a busy machine.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the maximum number of sockets needed for `peers` peers.
+/// Returns the maximum number of sockets that a node needs for the given number of peers.
 ///
-/// The network has two listening sockets. Each peer needs one TCP connection for crash detection,
-/// and a second one while the first is replaced. The rest are incoming TCP connections that are not
-/// authenticated yet.
+/// The total consists of:
+///
+/// - Two listening sockets.
+/// - Two TCP connections per peer for crash detection. The second is needed only while the first is
+///   being replaced.
+/// - The incoming TCP connections that are not authenticated yet.
 pub const fn max_file_descriptors(peers: usize) -> usize {
     2 + 2 * peers + tripwire::MAX_PENDING_HANDSHAKES
 }
 
-/// Maximum concurrent incoming handshakes. Further ones are refused. 64 is several times the number
-/// of nodes that reconnect at once.
+/// Maximum number of incoming QUIC handshakes in progress. Further connection attempts are refused.
+/// 64 is several times the number of nodes that normally reconnect at the same time.
 const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 
 /// Maximum time that a shutdown waits for peers to receive the connection close.
@@ -116,7 +119,10 @@ impl QuicNetwork {
             udp,
             Arc::new(quinn::TokioRuntime),
         )
-        .map_err(|source| BindError::Socket { operation: "create the QUIC endpoint", source })?;
+        .map_err(|source| BindError::Socket {
+            operation: "cannot create the QUIC endpoint",
+            source,
+        })?;
         let shared = Arc::new(Shared {
             node: config.node,
             cluster_id: config.cluster_id,
@@ -361,7 +367,9 @@ async fn accept_loop(shared: Arc<Shared>) {
             incoming.refuse();
             continue;
         };
-        // Under load, require address validation to defend against floods from spoofed addresses.
+        // If more than half of the allowed handshakes are in progress, make the peer prove that it
+        // owns its IP address. This defends against floods of connection attempts from spoofed
+        // addresses.
         if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2
             && !incoming.remote_address_validated()
         {

@@ -88,14 +88,14 @@ impl Peer {
         self.redial.notify_waiters();
     }
 
-    /// Checks whether a process may connect with this peer's node id.
+    /// Checks whether a process that claims this peer's node id may connect. The process is
+    /// rejected in two cases:
     ///
-    /// `incarnation` is a counter that increases when the peer's disk is replaced. A value lower
-    /// than one seen before is rejected.
-    ///
-    /// A second process is also rejected while the first is connected. A restarted process must
-    /// therefore wait until this node detects the exit of the old process, or until the old
-    /// connection times out.
+    /// - Its `incarnation` is lower than one seen before. This counter increases each time the
+    ///   peer's disk is replaced.
+    /// - A different process with the same node id is still connected. A restarted process must
+    ///   therefore wait until this node detects the exit of the old process, or until the old
+    ///   connection times out.
     pub(super) fn admit(
         &self,
         incarnation: u32,
@@ -118,8 +118,9 @@ impl Peer {
 
     /// Sends a command to the peer's actor.
     pub(super) async fn send(&self, command: PeerCommand) {
-        // Sending fails only if the peer was removed and its actor has stopped. The command is then
-        // dropped, together with any connection that it contains.
+        // Ignore a send error. It occurs only if the peer was removed, so that the task that
+        // manages its connections has stopped. The command is then dropped, together with any
+        // connection that it contains.
         let _ = self.commands.send(command).await;
     }
 

@@ -39,8 +39,8 @@ use crate::{
 /// closed the QUIC connection. A peer that is shutting down may take 1 s to exit.
 const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time to wait for the peer to connect after it acknowledged this node's request to do so. After
-/// this time, the request is repeated. The value equals the handshake timeout.
+/// Interval at which this node repeats its request that a peer connect to it. The interval starts
+/// when the peer has confirmed the previous request, and equals the handshake timeout.
 const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
 
 /// Runs the task that manages the connections to `peer`. It processes `commands` until the peer is
@@ -82,7 +82,7 @@ struct PeerActor {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     handler: Arc<dyn Handler>,
-    /// Id of the most recent main (control) connection to the peer.
+    /// The id of the newest main (control) connection to the peer.
     control_id: u64,
 }
 
@@ -276,8 +276,9 @@ async fn monitor_tripwire(
 ) {
     let mut backoff = Backoff::default();
     loop {
-        // Prefer the crash detection connection over the signal that QUIC has closed. If that TCP
-        // connection already exists, it can still show whether the peer's process exited.
+        // If the TCP connection for crash detection is ready and the QUIC connection has also
+        // closed, choose the TCP connection. It can still show whether the peer's process has
+        // exited.
         let connected = tokio::select! {
             biased;
             connected = connect_tripwire(&mut source, shared.local_addr) => connected,
@@ -303,7 +304,7 @@ async fn monitor_tripwire(
         }
         tracing::debug!(
             peer = peer.node.0,
-            "TCP connection for crash detection (tripwire) to peer is not connected, retrying"
+            "no TCP connection to the peer for crash detection (tripwire), retrying"
         );
         let delay = backoff.next_delay(&mut *shared.rng.lock());
         tokio::select! {
@@ -362,7 +363,7 @@ mod tests {
         assert_eq!(start.elapsed(), Duration::ZERO);
         assert!(
             run_until_redial(&peer, sleep(delay)).await.is_some(),
-            "a dial-back request should interrupt only one wait"
+            "the peer's request for a new connection should interrupt only one backoff delay"
         );
         assert_eq!(start.elapsed(), delay);
     }
@@ -372,7 +373,11 @@ mod tests {
         let peer = peer();
         let attempt = run_until_redial(&peer, std::future::pending::<()>());
         let (result, ()) = tokio::join!(attempt, async { peer.on_dial_back_request() });
-        assert!(result.is_none(), "the pending dial should be canceled");
+        assert!(
+            result.is_none(),
+            "the peer's request for a new connection should cancel the connection attempt in \
+             progress"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,9 +1,9 @@
-//! A connectivity check that tests whether a peer completes a QUIC handshake. It runs outside the
-//! node's own network.
+//! A connectivity check that tests whether a peer completes a QUIC handshake.
 //!
-//! The check presents the certificate of a node that may be running and connected to the peer. It
-//! uses its own socket and stops after TLS, without sending the node protocol's handshake frame.
-//! The peer therefore keeps its existing connections to that node.
+//! The check uses the certificate of a node that may be running and connected to the same peer. To
+//! avoid disturbing that node, the check has its own socket and stops after the TLS handshake. It
+//! never sends the handshake frame of the node protocol, so the peer keeps its existing connections
+//! to that node.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -30,7 +30,7 @@ pub enum ProbeError {
     #[error(transparent)]
     Address(#[from] quinn::ConnectError),
     /// The peer did not respond in time. It is down, unresponsive or behind a firewall.
-    #[error("no response over UDP within {HANDSHAKE_TIMEOUT:?}")]
+    #[error("the peer sent no response over UDP within {HANDSHAKE_TIMEOUT:?}")]
     Timeout,
     /// The peer responded, but does not accept connections at the moment.
     #[error(transparent)]
@@ -57,11 +57,11 @@ pub async fn probe(
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
     let endpoint = Endpoint::client(local)
-        .map_err(|source| BindError::Socket { operation: "bind the UDP socket", source })?;
+        .map_err(|source| BindError::Socket { operation: "cannot bind the UDP socket", source })?;
     let connecting = endpoint.connect_with(client, address, &node_dns_name(peer, cluster_id))?;
-    // A completed TLS 1.3 handshake on the client does not show that the server accepted the
-    // client's certificate. To find out, open an empty stream. If the peer rejects that stream as a
-    // malformed handshake frame, it has accepted the certificate.
+    // In TLS 1.3, the client finishes its handshake before it knows whether the server has accepted
+    // the client's certificate. To find out, open a stream and send nothing on it. If the peer then
+    // reports a malformed handshake frame, it has already accepted the certificate.
     let exchange = async {
         let connection = connecting.await?;
         drop(connection.open_bi().await?);

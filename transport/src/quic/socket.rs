@@ -21,17 +21,23 @@ pub(super) fn bind(
 ) -> Result<(UdpSocket, tripwire::Listener, SocketAddr), BindError> {
     let mut attempts = 1;
     loop {
-        let udp = bind_udp(listen, limits)
-            .map_err(|source| BindError::Socket { operation: "bind the UDP socket", source })?;
-        let local_addr = udp
-            .local_addr()
-            .map_err(|source| BindError::Socket { operation: "read the UDP port", source })?;
+        let udp = bind_udp(listen, limits).map_err(|source| BindError::Socket {
+            operation: "cannot bind the UDP socket",
+            source,
+        })?;
+        let local_addr = udp.local_addr().map_err(|source| BindError::Socket {
+            operation: "cannot read the UDP socket's port number",
+            source,
+        })?;
         match tripwire::Listener::bind(local_addr) {
             Ok(tripwires) => return Ok((udp, tripwires, local_addr)),
             Err(source) => {
                 let is_in_use = source.kind() == io::ErrorKind::AddrInUse;
                 if listen.port() != 0 || !is_in_use || attempts == MAX_BIND_ATTEMPTS {
-                    return Err(BindError::Socket { operation: "bind the TCP socket", source });
+                    return Err(BindError::Socket {
+                        operation: "cannot bind the TCP socket",
+                        source,
+                    });
                 }
                 attempts += 1;
             }
@@ -51,8 +57,8 @@ fn bind_udp(listen: SocketAddr, limits: &QuicLimits) -> io::Result<UdpSocket> {
         tracing::info!(
             granted,
             wanted = limits.udp_buffer_bytes,
-            "UDP buffers are smaller than requested, raise net.core.rmem_max and \
-             net.core.wmem_max"
+            "UDP buffers are smaller than requested; increase the kernel settings \
+             net.core.rmem_max and net.core.wmem_max"
         );
     }
     socket.set_nonblocking(true)?;

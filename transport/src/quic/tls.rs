@@ -26,8 +26,8 @@ use crate::{
     protocol::{PROTOCOL_WITH_CAPABILITIES, ProtocolRange},
 };
 
-/// ALPN names of the handshake frame versions, newest first. Later protocol versions are negotiated
-/// inside that frame and need no new name.
+/// The ALPN protocol name for each version of the handshake frame, newest first. Future versions of
+/// the node-to-node protocol need no new ALPN name, because the handshake frame negotiates them.
 const ALPN: [(&[u8], HelloVersion); 2] =
     [(b"heliograph/2", HelloVersion::V2), (b"heliograph/1", HelloVersion::V1)];
 
@@ -48,11 +48,11 @@ pub(super) fn negotiated_version(connection: &Connection) -> Option<HelloVersion
     ALPN.iter().find(|(protocol, _)| *protocol == name).map(|(_, version)| *version)
 }
 
-/// Maximum UDP payload size. Path MTU discovery may settle on less.
+/// Maximum UDP payload size in bytes. Path MTU discovery may choose a smaller size.
 ///
-/// quinn sends up to 10 datagrams per system call, and the whole batch must fit within the size
-/// limit of one datagram. The kernel rejects a larger batch. quinn treats that as packet loss, and
-/// a busy connection stalls.
+/// quinn sends up to 10 datagrams in one system call, and their total size must not exceed the
+/// maximum size of a single datagram. The kernel rejects a larger batch. quinn would treat that as
+/// packet loss, and a busy connection would stall.
 const MAX_UDP_PAYLOAD_BYTES: u16 = 6_550;
 
 /// Maximum datagrams that quinn sends per system call (its `MAX_TRANSMIT_SEGMENTS`).
@@ -67,15 +67,18 @@ const _: () = assert!(MAX_UDP_PAYLOAD_BYTES as usize * MAX_GSO_SEGMENTS <= MAX_G
 /// retransmitted after 60 ms instead of 1 s.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 
-/// Congestion window at the start and after idle periods. Nodes use fast networks, and the default
-/// of 14 KiB costs a bulk transfer several round trips.
+/// Size of the congestion window at the start of a connection and after idle periods. It is larger
+/// than the default of 14 KiB, because nodes use fast networks. With the default, a large transfer
+/// would need several more round trips.
 const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
 
-/// Number of packets that a peer may receive before it must send an ACK. Most ACKs are piggybacked
-/// on responses, and each separate ACK costs a system call.
+/// Number of packets that a peer may receive before it must send an ACK. The value is high because
+/// each separate ACK packet costs a system call. Most ACKs are sent together with a response
+/// anyway.
 const ACK_ELICITING_THRESHOLD: u32 = 10;
 
-/// Maximum time that a peer may delay an ACK. A longer delay would slow down loss detection.
+/// Maximum time that a peer may wait before it acknowledges a packet. With a longer delay, lost
+/// packets would be detected later.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// QUIC receive window for each stream (lane) from a peer. 8 MiB holds two frames of the maximum
@@ -133,7 +136,7 @@ pub(super) fn build_configs(
     let mut endpoint = EndpointConfig::default();
     endpoint
         .max_udp_payload_size(MAX_UDP_PAYLOAD_BYTES)
-        .expect("the constant is within the protocol's range");
+        .expect("MAX_UDP_PAYLOAD_BYTES is within the range that QUIC allows");
     Ok(EndpointConfigs { endpoint, server, client })
 }
 
@@ -179,9 +182,9 @@ fn transport_config(limits: &QuicLimits) -> Result<TransportConfig, BindError> {
     mtu.upper_bound(MAX_UDP_PAYLOAD_BYTES);
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
-    // Allow one stream for the handshake, all streams of the main (control) connection, and one
-    // extra stream. A peer that opens too many streams can then open the extra one, and this node
-    // detects the violation. Otherwise, QUIC would just block that peer.
+    // Allow one stream for the handshake, the streams of the main (control) connection, and one
+    // extra stream. The extra stream lets this node detect a peer that opens too many streams.
+    // Without it, QUIC would block that peer, and this node would never see the violation.
     let streams = 1 + link::lane_count(LinkKind::Control) + 1;
     let mut config = TransportConfig::default();
     config

@@ -1,4 +1,4 @@
-//! The lifecycle of simulated connections: dialing, replacement, closing and timeouts.
+//! Opens, replaces and closes the connections between simulated nodes, and handles their timeouts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -54,7 +54,8 @@ impl State {
                     && self.negotiate(low, high).is_some() =>
             {
                 let connection = self.next_id();
-                // Connecting takes two round trips: the TLS handshake and the node handshake.
+                // Wait for four one-way delays, because connecting takes two round trips: one for
+                // the TLS handshake and one for the handshake of the node protocol.
                 let delay = self.sample_delay()
                     + self.sample_delay()
                     + self.sample_delay()
@@ -97,8 +98,8 @@ impl State {
         self.dialing.remove(&(low, high));
         self.streams
             .retain(|(from, to, _), _| (*from, *to) != (low, high) && (*from, *to) != (high, low));
-        // The accepting node considers the connection open only when the first stream data from the
-        // connecting node arrives, at the time `ready`. No other frame may arrive before that time.
+        // `ready` is the time at which the first stream data reaches the accepting node. That node
+        // treats the connection as open only from then on, so no other frame may arrive earlier.
         let ready = Instant::now() + self.sample_delay();
         self.open(low, high, connection, ready);
         self.schedule(ready, Event::Accepted { low, high, connection });
@@ -120,7 +121,8 @@ impl State {
 
     fn open(&mut self, local: NodeId, peer: NodeId, connection: u64, not_before: Instant) {
         let connected_at = Instant::now();
-        // Negotiation fails if the peer has just crashed. In that case, do not open the connection.
+        // Do not open the connection if the protocol version cannot be negotiated. This happens if
+        // the peer has just crashed.
         let Some(info) = self.negotiate(local, peer) else { return };
         let conn = ConnectionHalf {
             connection,

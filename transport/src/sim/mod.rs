@@ -130,7 +130,8 @@ impl SimFabric {
 
     /// Starts a simulated process for node `id`. Any running process with that id is crashed first.
     pub fn start_node(&self, id: NodeId) -> Arc<SimNetwork> {
-        // Use boot id 0 (unknown), because a random id would make runs nondeterministic.
+        // A real process has a random boot id, but randomness would make the simulation
+        // nondeterministic. Use 0, which means that the boot id is unknown.
         self.start_node_with(id, Capabilities::new(0, 0))
     }
 

@@ -106,7 +106,8 @@ pub(super) struct InFlight {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    /// The oldest frame in flight on this simulated stream may have reached its receiver.
+    /// Checks whether the oldest frame in transit on this simulated stream has arrived, and
+    /// delivers the frame if so.
     Stream(StreamKey),
     /// The node with the lower id starts connecting to the node with the higher id.
     Dial { low: NodeId, high: NodeId, generation: u64 },
@@ -115,11 +116,11 @@ pub(super) enum Event {
     /// The first stream data from the connecting node reaches the accepting node, which completes
     /// the handshake.
     Accepted { low: NodeId, high: NodeId, connection: u64 },
-    /// Node `local` closes its connection to `peer` as idle, if a partition has blocked all traffic
-    /// from `peer` since `blocked_at`.
+    /// The idle timeout of the connection from node `local` to `peer` is reached. The connection
+    /// closes if the partition that began at `blocked_at` still blocks traffic from `peer`.
     PartitionTimeout { local: NodeId, peer: NodeId, blocked_at: Instant },
-    /// Node `local` closes its connection to `peer` as idle, because `peer` no longer has the
-    /// connection open.
+    /// The idle timeout of the connection from node `local` to `peer` is reached, because `peer` no
+    /// longer has its end open. Node `local` closes the connection.
     IdleTimeout { local: NodeId, peer: NodeId, connection: u64 },
     /// Node `local` learns that `peer` has closed the connection. `cause` records whether the
     /// peer's process exited.
@@ -315,15 +316,18 @@ impl State {
         if self.blocked.remove(&(from, to)).is_none() {
             return;
         }
-        // The partition is gone, so schedule a retransmission of the frames that it blocked. Frames
-        // of a connection that the sender has since closed are discarded.
+        // The partition has ended, so schedule a retransmission of the frames that it blocked.
+        // Discard a blocked frame if the sender has closed its connection in the meantime.
         let connection = self.connections.get(&(from, to)).map(|conn| conn.connection);
         let keys: Vec<_> =
             self.streams.range((from, to, 0)..=(from, to, u8::MAX)).map(|(key, _)| *key).collect();
         for key in keys {
             let delay = self.config.retransmit_timeout + self.sample_delay();
             let arrives_at = Instant::now() + delay;
-            let stream = self.streams.get_mut(&key).expect("the key was just read");
+            let stream = self
+                .streams
+                .get_mut(&key)
+                .expect("the key was just taken from the same map of streams");
             stream.retain(|frame| Some(frame.connection) == connection);
             if let Some(first) = stream.front_mut() {
                 first.arrives_at = first.arrives_at.max(arrives_at);

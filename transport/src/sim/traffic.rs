@@ -92,8 +92,9 @@ impl State {
         }
         let frame = stream.pop_front().expect("the stream was checked to be non-empty");
         self.deliver(from, to, lane_number, frame, now);
-        // The next frame may already be overdue because it waited behind the frame just delivered.
-        // Its own delivery event has then passed, so schedule a new one.
+        // The arrival time of the next frame may have passed while that frame waited for the
+        // previous frame. In that case, its delivery event has already been used, so schedule a new
+        // event.
         if self.streams[&key].front().is_some_and(|frame| frame.arrives_at <= now) {
             self.schedule(now, Event::Stream(key));
         }

@@ -288,8 +288,9 @@ async fn removed_peer_stays_disconnected_until_added_again<H: Harness>() {
         one.network.call(two.id, Lane::Urgent, Bytes::from_static(b"wait"), test_deadline());
     harness.set_peers(&two, &[]);
     for (node, peer) in [(&mut one, two.id), (&mut two, NodeId(1))] {
-        // The peer was only removed and its process is still running. The event must therefore be
-        // `Disconnected`, and not `TripwireBroken`, which reports a process exit.
+        // The peer was removed from the peer list, but its process is still running. Expect a
+        // `Disconnected` event, and not `TripwireBroken`, which would report that the process has
+        // exited.
         let event =
             wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await;
         assert_eq!(event, Observed::Peer(PeerEvent::Disconnected(peer)));
@@ -341,7 +342,8 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
     );
 }
 
-/// Runs twice, with the older release first as the dialer and then as the acceptor.
+/// Checks that a node of this release and a node of the previous release agree on the older
+/// protocol version. The test runs twice, so that each of the two nodes opens the connection once.
 async fn adjacent_releases_negotiate_older_protocol<H: Harness>() {
     for older in [1, 2] {
         let mut harness = H::new(MAX_CALLS);

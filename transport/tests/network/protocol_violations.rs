@@ -49,7 +49,8 @@ impl Fixture {
         Self { harness, target, honest }
     }
 
-    /// Opens a raw connection to the target with the certificate of node `id`.
+    /// Opens a plain QUIC connection to the node under test, using the certificate of node `id`. No
+    /// handshake frame is sent yet.
     async fn connect_raw(&self, id: u16) -> RawPeer {
         let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
         RawPeer::connect(&identity, Some(&identity), TARGET, self.harness.socket_address(TARGET))
@@ -57,7 +58,8 @@ impl Fixture {
             .unwrap()
     }
 
-    /// Sends a version 2 handshake and returns the close code and reason of its rejection.
+    /// Sends a version 2 handshake frame that the node under test is expected to reject. Returns
+    /// the code and the reason with which that node closes the connection.
     async fn rejection_with_reason(&self, id: u16, hello: &[u8]) -> (u64, String) {
         let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
         let address = self.harness.socket_address(TARGET);
@@ -280,8 +282,9 @@ async fn random_garbage_does_not_affect_other_peers() {
         let raw = fixture.connect_raw(ATTACKER).await;
         if rng.random_bool(0.3) {
             let mut hello = RawHello::new(ATTACKER).encode();
-            // Corrupt a random byte of the handshake, but not the 4-byte incarnation counter. If
-            // the target saw a higher value, it would reject the later rounds as outdated.
+            // Corrupt a random byte of the handshake frame, except for the 4-byte `incarnation`
+            // counter. If the node under test saw a higher counter, it would reject the handshakes
+            // in later rounds as outdated.
             let offset = rng.random_range(0..hello.len() - 4);
             let offset = if offset < 21 { offset } else { offset + 4 };
             hello[offset] ^= rng.random_range(1..=255u8);
@@ -297,8 +300,9 @@ async fn random_garbage_does_not_affect_other_peers() {
             let mut bytes = vec![0; rng.random_range(1..3_000)];
             rng.fill(&mut bytes[..]);
             if rng.random_bool(0.7) {
-                // Give the random bytes a valid frame header, so that the target gets past the
-                // header check and processes random payloads, request ids and replies.
+                // Put a valid frame header at the start of the random bytes. The node under test
+                // then accepts the header, and goes on to process random payloads, request ids and
+                // replies.
                 let length = (bytes.len().max(18) - 4) as u32;
                 bytes.resize(length as usize + 4, 0);
                 bytes[..4].copy_from_slice(&length.to_be_bytes());

@@ -83,8 +83,8 @@ async fn one_way_partition_allows_reverse_traffic() {
     })
     .await;
     one.network.notify(TWO, Lane::Urgent, bytes("stays")).unwrap();
-    // The partition blocks only traffic from node 1 to node 2, so node 2 reaches its idle timeout
-    // first. Node 2 then stops sending, and node 1 times out later.
+    // The partition blocks only traffic from node 1 to node 2. Node 2 receives nothing, so it
+    // reaches its idle timeout first. It then stops sending, so node 1 times out later.
     assert_eq!(next_peer_event(&mut two).await, PeerEvent::Disconnected(ONE));
     assert!(one.network.is_connected(TWO));
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));

@@ -26,8 +26,9 @@ const NODE_ENV: &str = "TRIPWIRE_NODE";
 const PEER_ENV: &str = "TRIPWIRE_PEER";
 const PEM_ENV: &str = "TRIPWIRE_PEM";
 
-/// Maximum detection time. It is far above the expected milliseconds and below QUIC's 5 s idle
-/// timeout.
+/// Maximum time that a node may take to detect that its peer's process was killed. Detection
+/// normally takes milliseconds. The limit is below QUIC's idle timeout of 5 s, so that timeout
+/// cannot make the test pass.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Kills the child process on drop, even if the test fails.
@@ -126,7 +127,8 @@ async fn node_in_a_child_process() {
     network.set_peers(vec![(NodeId(peer.parse().unwrap()), address.to_owned())]);
     println!("\nport={}", network.local_addr().port());
     std::io::stdout().flush().unwrap();
-    // Run until killed. If the parent exits first, its tripwire breaks and this process exits too.
+    // Keep the child process running until the test kills it. If the parent process exits first,
+    // the child detects that through the closed TCP connection (tripwire) and exits too.
     while let Some(observed) = observed.recv().await {
         if matches!(observed, Observed::Peer(PeerEvent::TripwireBroken(_))) {
             return;

@@ -148,8 +148,8 @@ impl Alarms {
         self.active.lock().keys().any(|(active, _)| *active == kind)
     }
 
-    /// Lists the active alarms, ordered by kind and Raft group. Each result names `node` as the
-    /// node that raised it.
+    /// Lists the active alarms, ordered by kind and Raft group. The `node` argument is copied into
+    /// each alarm, to identify the node that raised it.
     pub fn list(&self, node: NodeNumber) -> Vec<Alarm> {
         let active = self.active.lock();
         let alarms = active.iter().map(|(&(kind, group), detail)| (kind, group, detail.clone()));

@@ -41,7 +41,7 @@ pub enum AdminCommand {
         /// The setting and its new value.
         setting: Setting,
     },
-    /// Overrides the default limits for one device.
+    /// Sets a quota for one device, which replaces the cluster's default limits for that device.
     SetQuota {
         /// The device that the quota applies to.
         device: DeviceId,
@@ -59,7 +59,7 @@ pub enum AdminCommand {
     FinishUpgrade,
 }
 
-/// The event after which a drained node may lead Raft groups again.
+/// Determines when a node's drain ends. A drained node may not lead Raft groups until then.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainUntil {
@@ -79,8 +79,8 @@ pub enum ClockAction {
     /// Advances the date of each shard that is behind the wall clock. Data whose retention period
     /// ended during the skipped time expires.
     Confirm,
-    /// Sets back the date of each shard that is ahead of the wall clock. Stored data keeps its
-    /// remaining retention time.
+    /// Moves the date backward on each shard whose date is later than the wall clock. The time
+    /// until stored data expires does not change.
     Reset,
 }
 

@@ -20,7 +20,10 @@ pub enum AdminError {
     )]
     NoLeader,
     /// The leader failed during the request, so the change may or may not have been committed.
-    #[error("the change may or may not have been applied: check the cluster status, then retry")]
+    #[error(
+        "the outcome is unknown, so the change may or may not have been applied: check the cluster \
+         status, then retry"
+    )]
     OutcomeUnknown,
     /// The cluster has no node with this id.
     #[error("the cluster has no node {0}: check the cluster status for valid node ids")]
@@ -36,8 +39,8 @@ pub enum AdminError {
     AddressTaken(NodeNumber),
     /// The change would leave a Raft group without a majority of up-to-date replicas.
     #[error(
-        "group {0} would be left without a majority of up-to-date replicas: restore its other \
-         nodes first"
+        "Raft group {0} would be left without a majority of up-to-date replicas: first restore \
+         the group's other nodes"
     )]
     WouldLoseQuorum(u32),
     /// The node still has a replica of this Raft group.
@@ -49,11 +52,12 @@ pub enum AdminError {
     /// The node was invited but has not joined yet.
     #[error("the node has not joined yet: start it with its join token, or `remove` it")]
     NotJoined,
-    /// The operator asked for a drain that ends when the node restarts. That is impossible because
-    /// the node is unreachable, so its current process is unknown.
+    /// The operator asked to drain a node until it restarts, but the node is unreachable. The
+    /// cluster does not know which process the node is running now, so it could not recognize the
+    /// restart.
     #[error(
-        "node {0} is unreachable and will return to full service when it is back: to prevent \
-         that, drain it until `undrain`"
+        "node {0} is unreachable and will return to full service when it is back. To keep the \
+         node drained, drain it until `undrain`"
     )]
     NodeUnreachable(NodeNumber),
     /// The Raft group did not elect a leader before the request's deadline.
@@ -69,7 +73,7 @@ pub enum AdminError {
     },
     /// The node could not recover messages from, or delete, the copies that it saved of replicas
     /// whose data differed from the leader's.
-    #[error("salvage failed on node {node}: {reason}")]
+    #[error("salvage failed on node {node} while processing its saved replica copies: {reason}")]
     SalvageFailed {
         /// The node that holds the saved copies of diverged replicas.
         node: NodeNumber,
@@ -79,11 +83,12 @@ pub enum AdminError {
     },
     /// No consistent set of snapshots could be taken, because leaders changed or were busy writing.
     #[error(
-        "cannot take a consistent snapshot of all groups because leaders changed or were busy: \
-         try again"
+        "cannot take a consistent snapshot of all Raft groups, because some leaders changed or \
+         were busy: try again"
     )]
     NoConsistentCut,
-    /// Newer snapshots replaced the backup snapshot, or its node is gone.
+    /// The backup snapshot is no longer available. Either newer snapshots have replaced it, or the
+    /// node that stored it is gone.
     #[error("node {node} no longer has the backup snapshot of group {group}: start a new backup")]
     SnapshotGone {
         /// The Raft group whose backup snapshot no longer exists.
@@ -99,22 +104,25 @@ pub enum AdminError {
     UnknownDeadLetter(DeadLetterId),
     /// No reachable node has a copy of one of the Raft group's blobs.
     #[error(
-        "no reachable node has a copy of a blob of group {0}: restore the group's other nodes, \
-         then retry"
+        "Raft group {0} needs a blob (a file or large message), but no reachable node has a \
+         copy: restore the group's other nodes, then retry"
     )]
     BlobUnavailable(u32),
     /// A backup needs a blob (a file or a large message), but every copy of that blob is lost.
     #[error(
-        "every copy of a blob of group {0} is lost. Restore its files, or run \
-         `heliograph cluster accept-blob-loss --yes-lose-data`, then retry."
+        "Raft group {0} needs a blob (a file or large message), but every copy is lost. Restore \
+         the blob's files, or run `heliograph cluster accept-blob-loss --yes-lose-data`, then \
+         retry."
     )]
     BlobLost(u32),
-    /// The operation needs a feature that is not enabled yet.
+    /// The operation needs a cluster feature that is enabled only after the operator finishes the
+    /// upgrade.
     #[error("the upgrade is not finished. Run `heliograph cluster finish-upgrade`, then retry.")]
     UpgradeUnfinished,
     /// The command conflicts with a concurrent change or with the current cluster state.
     #[error(
-        "the cluster metadata changed during the request: check the cluster status, then retry"
+        "the cluster metadata changed while this request was running: check the cluster status, \
+         then retry"
     )]
     Conflict,
     /// The nodes' wall clocks disagree: there is no majority of nodes that report the same time.
@@ -128,17 +136,22 @@ pub enum AdminError {
          `heliograph cluster finish-upgrade`, then retry"
     )]
     SettingUnsupported,
-    /// Finishing the upgrade would lock out a member that runs an older release.
+    /// The upgrade cannot be finished, because this node runs an older release and could no longer
+    /// take part in the cluster.
     #[error("node {0} runs an older release than other nodes: upgrade it, then retry")]
     OlderRelease(NodeNumber),
-    /// Finishing the upgrade might lock out an unreachable member whose release is unknown.
+    /// The upgrade cannot be finished, because this node is unreachable and its release is unknown.
+    /// If the node runs an older release, it could no longer take part in the cluster.
     #[error(
         "node {0} is unreachable and may run an older release: start it or `remove` it, then \
          retry"
     )]
     UnknownRelease(NodeNumber),
     /// The maximum number of devices with a quota override is reached.
-    #[error("the limit of 1000 devices with a quota override is reached: reset one with --reset")]
+    #[error(
+        "1000 devices already have their own quota, which is the maximum: first remove the \
+         quota of another device with --reset"
+    )]
     TooManyQuotas,
     /// A setting's value is out of range.
     #[error(transparent)]

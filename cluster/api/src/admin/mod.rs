@@ -41,7 +41,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>>;
 
-    /// Starts to rebalance replicas and leaders immediately instead of gradually.
+    /// Starts to spread replicas and Raft leaders evenly over the nodes now. Without this call, the
+    /// cluster does the same work gradually.
     ///
     /// Rebalancing stops when it is complete or when the metadata group's leader changes. Safe to
     /// retry.
@@ -72,17 +73,19 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
-    /// Accepts the loss of blobs of which no replica has a copy, which clears their alarm.
+    /// Accepts that some blobs (files or large messages) are permanently lost, because no replica
+    /// has a copy. This clears the alarm about those blobs.
     ///
-    /// Handles a bounded batch per shard and returns the number of blobs. Repeat the call until it
-    /// returns 0. Recipients are still notified that the content is lost.
+    /// Each call handles a limited number of blobs per shard, and returns the number that it
+    /// handled. Repeat the call until it returns 0. Recipients are still notified that the content
+    /// is lost.
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
 
-    /// Recovers the messages from, or deletes, the copies that `node` saved of replicas whose data
-    /// differed from the leader's.
+    /// Processes the replica copies that `node` has saved. A node saves such a copy when a
+    /// replica's data differs from the leader's data. `action` selects whether to recover the
+    /// messages in the copies or to delete the copies.
     ///
-    /// The call is safe to repeat. If a recovery times out, the next call continues where it
-    /// stopped.
+    /// The call is safe to repeat. If a recovery times out, the next call continues the recovery.
     fn salvage(
         &self,
         node: NodeNumber,
@@ -93,10 +96,10 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Starts a backup snapshot on the leader of every Raft group, beginning with the metadata
     /// group.
     ///
-    /// The snapshots are consistent with each other and contain everything that was accepted before
-    /// the call. To achieve that, internal messages between entities on different shards pause,
-    /// usually for tens of milliseconds and at most for seconds. Messages between devices do not
-    /// pause.
+    /// The snapshots are consistent with each other, and contain everything that was accepted
+    /// before the call. To keep them consistent, the cluster pauses the internal messages between
+    /// entities on different shards. The pause usually lasts tens of milliseconds, and at most some
+    /// seconds. Messages between devices are not paused.
     fn start_backup(
         &self,
         deadline: Instant,

@@ -214,7 +214,7 @@ pub struct GroupStatus {
     pub name: String,
     /// The group's active leader, if it has one.
     pub leader: Option<NodeNumber>,
-    /// The term of the active leader.
+    /// The Raft term of the group's active leader, if the group has one.
     #[serde(default)]
     pub acting_term: Option<u64>,
     /// The highest term that any replica reported.
@@ -251,8 +251,8 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// Returns the nodes whose voting replica is healthy.
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
-        // A node with release 0.2 reports `live` and `corrupt` but leaves `unhealthy` empty, so
-        // check all three lists.
+        // A node that runs release 0.2 fills only the lists `live` and `corrupt`, and leaves
+        // `unhealthy` empty. Therefore, check all three lists.
         self.live.iter().copied().filter(|node| {
             !self.corrupt.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
         })

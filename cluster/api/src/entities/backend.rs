@@ -58,10 +58,11 @@ pub enum EntityError {
     /// The transaction's writes, reads or response exceed a size limit.
     #[error("the transaction exceeds a size limit")]
     TooLarge,
-    /// An uploaded blob (large data) cannot be attached to a row. Finish the upload again.
+    /// An uploaded blob (large data) cannot be attached to a row. Repeat the call that finishes the
+    /// upload.
     ///
-    /// The possible causes are that the shard's voters changed, that the upload expired, or that
-    /// the blob is already attached.
+    /// This happens if the shard's voters have changed, if the upload has expired, or if the blob
+    /// is already attached.
     #[error("the blob is not stored on a majority of replicas, finish the upload again")]
     NotUploaded,
     /// The transaction was aborted with a [`super::TxnError`].
@@ -82,8 +83,9 @@ impl EntityError {
 pub trait EntityBackend: Send + Sync + 'static {
     /// Reads rows of an entity.
     ///
-    /// Set `lock_for` if the read prepares a change. The call may then wait until earlier writers
-    /// of the entity have proposed their change or timed out.
+    /// Set `lock_for` if the caller intends to change the entity after this read. The call may then
+    /// wait for other callers that are already changing the entity, until they have proposed their
+    /// changes or timed out.
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,

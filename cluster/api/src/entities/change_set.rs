@@ -116,7 +116,8 @@ impl ChangeSet {
             OutboxMessage::Mailbox(message) => (0, Some(&message.content)),
         });
         let indexed = self.index.keys.iter().map(|(key, _)| key).chain(self.index.feed_payloads());
-        // Index keys are stored with a one-byte prefix.
+        // Count one extra byte for each index key, because index keys are stored with a one-byte
+        // prefix.
         let indexed = indexed.map(|key| (1 + key.len(), None));
         let mut bytes = 0;
         let all_fit = rows.chain(increments).chain(timers).chain(outbox).chain(indexed).all(

@@ -64,14 +64,15 @@ impl Entities {
         Self { backend, is_large: false }
     }
 
-    /// Returns a client for entities with thousands of rows, which fetches only the rows that a
-    /// transaction reads.
+    /// Returns a client for entities that have thousands of rows. This client fetches only the rows
+    /// that a transaction reads.
     ///
-    /// The default client first fetches as many rows as fit in one response, which is usually all
-    /// of them.
+    /// In contrast, the default client first fetches as many rows as fit in one response, which is
+    /// usually all rows of the entity.
     ///
-    /// With this client, [`Entities::read`] may see rows of different versions. Otherwise a long
-    /// read of a busy entity might never finish.
+    /// With the returned client, [`Entities::read`] may see rows from different versions of the
+    /// entity. This is allowed because a long read of a frequently changing entity might otherwise
+    /// never finish.
     #[must_use]
     pub fn for_large_entities(&self) -> Self {
         Self { is_large: true, ..self.clone() }
@@ -134,13 +135,13 @@ impl Entities {
         }
     }
 
-    /// Runs an idempotent transaction. `body` must be able to see from the entity's rows whether
-    /// its work is already done.
+    /// Runs a transaction that is safe to repeat, such as storing a value under its hash. `body`
+    /// must read the entity's rows to find out whether its work is already done.
     ///
-    /// An example is storing a value under its hash. Unlike [`Entities::transact`], this method
-    /// stores no idempotency key. If `body` writes nothing, the call costs no more than
-    /// [`Entities::read`]. If the leader's response is lost, `body` runs again and sees its own
-    /// earlier writes. The call then returns the result of that second run.
+    /// Unlike [`Entities::transact`], this method stores no idempotency key. If `body` writes
+    /// nothing, the call costs no more than [`Entities::read`]. If the leader's response is lost,
+    /// `body` runs again and sees its own earlier writes. The call then returns the result of that
+    /// second run.
     ///
     /// Do not use this method for an entity whose last row can be deleted, because an entity
     /// without rows looks the same as a new entity.
@@ -259,7 +260,8 @@ impl Entities {
         handler: &dyn EntityHandler,
         deadline: Instant,
     ) -> Result<(), ChangeError<HandlerError>> {
-        // Catch panics so that a bug in a handler affects only this message.
+        // Catch panics in the entity's message handler, so that a bug in the handler affects only
+        // the message that is being processed.
         let body = |txn: &mut Transaction<'_>| {
             let result = AssertUnwindSafe(|| handler.on_message(txn, message));
             catch_unwind(result).unwrap_or_else(|_| Err(HandlerPanicked.into()))
@@ -287,8 +289,8 @@ impl Entities {
             let (result, proposal) =
                 match run(entity, cause, &read_set, self.backend.features(), &mut body) {
                     RunOutcome::NeedsRows(ranges) => {
-                        // The first read of an `ensure` call does not take the entity's write lock,
-                        // because such a call often has nothing to write.
+                        // A call to `Entities::ensure` often has nothing to write. Therefore, its
+                        // first read does not take the entity's write lock.
                         let lock_for = (!is_ensured || fetches > 0).then_some(cause);
                         self.fetch(entity, ranges, lock_for, deadline, &mut read_set).await?;
                         fetches += 1;
@@ -317,8 +319,8 @@ impl Entities {
                         let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
                         assert!(
                             is_versioned || !is_ensured,
-                            "`ensure` must read and write a row, or its change could be applied \
-                             twice"
+                            "a transaction run by `ensure` must both read and write a row, \
+                             because its change could otherwise be applied twice"
                         );
                         let response = Some(encode_response(&value)?);
                         (Ok(value), EntityProposal { cause, change, response })

@@ -42,7 +42,8 @@ impl EntityMessage {
     /// Fails if the body has a different type or a newer format.
     pub fn decode<T: Row>(&self) -> Result<T, TxnError> {
         row::decode(&self.body).inspect_err(|error| {
-            // Keep only the first error.
+            // Remember only the first decoding error. `set` fails if an error is already stored,
+            // and that failure is ignored.
             let _ = self.decode_error.set(*error);
         })
     }
@@ -88,7 +89,7 @@ impl EntityHandler for NoopHandler {
     }
 
     fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {
-        Err("this entity kind does not accept messages".into())
+        Err("entities of this kind do not accept messages".into())
     }
 }
 

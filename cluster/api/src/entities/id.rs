@@ -39,8 +39,8 @@ impl EntityId {
     }
 }
 
-/// Identifies a request across retries. The key is generated before the first attempt or derived
-/// from a client-chosen name.
+/// A key that identifies a request, so that a retry is recognized as the same request. The key is
+/// either generated before the first attempt, or derived from a name that the client chose.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
@@ -64,7 +64,8 @@ impl fmt::Debug for IdempotencyKey {
     }
 }
 
-/// The request or message that caused a change. Changes are deduplicated by their cause.
+/// The request or message that caused a change to an entity. Two changes with the same cause are
+/// treated as duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ChangeCause {
     /// A request with this idempotency key.
@@ -72,15 +73,16 @@ pub enum ChangeCause {
     Request(IdempotencyKey),
     /// The inbox message with this number. The change removes it from the inbox.
     Message(u64),
-    /// A call to [`super::Entities::ensure`]. Its idempotency key is not stored. A repeated change
-    /// is rejected anyway, because the first change has increased the entity's version.
+    /// The change comes from a call to [`super::Entities::ensure`]. The idempotency key of such a
+    /// call is not stored. A duplicate of the change is still rejected, because the first change
+    /// has increased the entity's version.
     #[serde(rename = "Ensured")]
     Ensure(IdempotencyKey),
 }
 
 impl ChangeCause {
-    /// Derives the `number`th id that a transaction generates. The id is globally unique and is the
-    /// same in every rerun.
+    /// Derives an id for a transaction. `number` distinguishes the ids that one transaction
+    /// generates. The id is globally unique, and stays the same if the transaction runs again.
     pub(super) fn derive_id(self, entity: &EntityId, number: u32) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new();
         match self {

@@ -12,15 +12,16 @@ use crate::model::EntityKey;
 /// log).
 pub const NEXT_SEQ_KEY: &[u8] = b"";
 
-/// The number of entries that an index keeps in its feed (its ordered event log). This is about 15
-/// MB, or one minute of traffic on the busiest shard.
+/// The number of entries that a secondary index keeps in its feed (its ordered event log). That
+/// many entries take about 15 MB, and cover one minute of traffic on the busiest shard.
 pub const MAX_FEED_ENTRIES: u64 = 100_000;
 
 /// A transaction's changes to a secondary index. All entities of one kind on a shard share that
 /// index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexUpdate {
-    /// Index keys to add (`true`) or remove (`false`). The last update of a key wins.
+    /// The keys to add to the index (`true`) or to remove from it (`false`). If a key is listed
+    /// more than once, its last entry takes effect.
     pub keys: Vec<(Bytes, bool)>,
     /// The first payload that the transaction appends to the index's feed (its ordered event log).
     pub feed_payload: Option<Bytes>,
@@ -34,11 +35,11 @@ pub struct IndexUpdate {
 /// The value that an index stores under a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexEntry {
-    /// The next sequence number of the index's feed (its ordered event log) at the time this index
-    /// entry was written. Feed entries from this number on were published in the same transaction
-    /// or later.
+    /// The position that the index's feed (its ordered event log) had reached when this index entry
+    /// was written. Feed entries with this sequence number or a higher one were published by the
+    /// same transaction or by a later one.
     pub seq: u64,
-    /// The key of the indexed entity.
+    /// The key of the entity that this index entry points to.
     pub entity: EntityKey,
 }
 

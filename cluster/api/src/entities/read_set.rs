@@ -63,8 +63,8 @@ impl RowRange {
 /// A shard leader's response to a read of an entity's rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntityView {
-    /// The entity's version, or 0 if the entity has no rows. The shard numbers all changes, and the
-    /// version is the number of the last change to this entity.
+    /// The entity's version, or 0 if the entity has no rows. The shard gives each change an
+    /// increasing number, and an entity's version is the number of its latest change.
     pub version: u64,
     /// The time on the shard's replicated clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,

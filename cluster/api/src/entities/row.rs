@@ -38,7 +38,8 @@ impl Row for crate::model::Blob {}
 
 /// Encodes a value in this release's format.
 pub fn encode<T: Row>(value: &T) -> Bytes {
-    encode_for(value, u64::MAX).expect("encoding cannot fail with all features enabled")
+    encode_for(value, u64::MAX)
+        .expect("encoding a row cannot fail when all cluster features are enabled")
 }
 
 /// Encodes a value in a format that every node of a cluster with these `features` can read.

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// [`time_until`] ignores a deadline that is further in the future than its maximum duration plus
-/// this margin. The clocks of healthy nodes and shards differ by far less than one hour.
+/// A margin for clock differences, used by [`time_until`]. That function treats a deadline as
+/// invalid if the time remaining exceeds the maximum duration by more than this margin. One hour is
+/// enough, because the clocks of healthy nodes and shards differ by far less.
 const TOLERANCE_MS: u64 = 60 * 60 * 1000;
 
 /// The differences between the three clocks of a shard.
@@ -17,8 +18,8 @@ const TOLERANCE_MS: u64 = 60 * 60 * 1000;
 /// - The *wall clock* shows every jump immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffsets {
-    /// The milliseconds to add to the shard's replicated clock to get the confirmed date, which
-    /// includes only those jumps of the wall clock that were confirmed.
+    /// The offset in milliseconds between the shard's replicated clock and the date that the shard
+    /// accepts as correct. It is the sum of the wall clock jumps that have been confirmed.
     pub confirmed_ms: i64,
     /// The size of a jump of the wall clock that has not been confirmed yet, in milliseconds. Zero
     /// if there is no such jump. Adding this value to the shard's confirmed date gives the wall
@@ -34,13 +35,12 @@ impl ClockOffsets {
     }
 }
 
-/// Returns the milliseconds until a stored deadline. When the deadline was stored, it was at most
-/// `max_duration` in the future.
+/// Returns the milliseconds remaining until a stored deadline, or 0 if the deadline has passed.
+/// `max_duration` is the longest time ahead for which such a deadline is ever set.
 ///
-/// Returns 0 if the deadline has passed. Also returns 0 if the deadline is much further away than
-/// `max_duration`. Such a deadline was stored while the shard's date was wrongly in the future,
-/// before an operator corrected the date. Without this rule, a lease or a rate limit would stay in
-/// effect until that future date.
+/// Also returns 0 if the time remaining is much longer than `max_duration`. Such a deadline was
+/// stored while the shard's date was wrongly in the future, before an operator corrected the date.
+/// Without this rule, a lease or a rate limit would stay in effect until that future date.
 pub fn time_until(deadline_ms: u64, now_ms: u64, max_duration: Duration) -> u64 {
     let remaining_ms = deadline_ms.saturating_sub(now_ms);
     let is_plausible =

@@ -106,8 +106,8 @@ impl Transaction<'_> {
         if missing.is_empty() { Ok(()) } else { Err(self.request_fetch(missing)) }
     }
 
-    /// Adds the entity to its kind's [index](super::index) under `key`. The key has at most 254
-    /// bytes, and no other entity may use it.
+    /// Adds this entity, under `key`, to the [index](super::index) of all entities of the same
+    /// kind. The key may have at most 254 bytes, and no other entity may use the same key.
     pub fn index(&mut self, key: impl Into<Bytes>) {
         self.index.keys.push((key.into(), true));
     }
@@ -117,8 +117,8 @@ impl Transaction<'_> {
         self.index.keys.push((key.into(), false));
     }
 
-    /// Appends a payload of at most 254 bytes to the feed (the ordered event log) of the entity's
-    /// secondary index. Calling this more than once per transaction requires
+    /// Appends a payload to the event log (feed) of the secondary index for this entity's kind. The
+    /// payload may have at most 254 bytes. More than one call per transaction requires
     /// [`Feature::MultipleFeedEntries`].
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
         if self.index.feed_payload.is_none() {
@@ -136,9 +136,11 @@ impl Transaction<'_> {
         self.write(key.as_ref(), Some(value));
     }
 
-    /// Writes the value that `row` builds from the blob, and attaches the blob to the row at `key`.
+    /// Writes the row at `key` and attaches an uploaded blob to it. The closure `row` receives the
+    /// reference to the blob, and returns the value to store.
     ///
-    /// Overwriting the row keeps the blob. Deleting the row or attaching another blob releases it.
+    /// The blob stays attached if the row is overwritten later. The blob is released when the row
+    /// is deleted, or when another blob is attached to the row.
     pub fn put_blob<T: Row>(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -155,10 +157,12 @@ impl Transaction<'_> {
         self.write(key.as_ref(), None);
     }
 
-    /// Adds `delta` to the `i64` counter at `key`. A missing row counts as 0.
+    /// Adds `delta` to the `i64` counter at `key`. If the row does not exist, the counter starts at
+    /// 0.
     ///
-    /// The whole transaction fails if the result is outside `bounds`. An increment needs no read,
-    /// so a transaction that only increments never conflicts.
+    /// The whole transaction fails if the result is outside `bounds`. An increment does not read
+    /// the row, so a transaction that only increments counters never conflicts with another
+    /// transaction.
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64, bounds: RangeInclusive<i64>) {
         let (min, max) = bounds.into_inner();
         self.increments.push(Increment {
@@ -305,8 +309,8 @@ impl Transaction<'_> {
         }
         self.has_read = true;
         if rows.len() < limit && covered_until < to {
-            // If the entity has few rows, fetch all remaining rows of the key range and not just
-            // `limit` rows, because the transaction usually reads them next.
+            // If the entity has few rows, ignore `limit` and fetch all remaining rows of the key
+            // range. The transaction usually reads those rows next.
             let fetch_limit = if self.read_set.is_large { limit - rows.len() } else { usize::MAX };
             return Err(self.request_fetch(vec![RowRange::new(
                 covered_until.to_vec(),
@@ -317,7 +321,8 @@ impl Transaction<'_> {
         Ok(rows)
     }
 
-    /// Returns `value` with this transaction's pending increments for `key` applied.
+    /// Returns the value of the counter at `key` as this transaction sees it: the given `value`,
+    /// plus the increments that the transaction has made so far.
     fn apply_increments(
         &mut self,
         key: &[u8],
@@ -396,7 +401,7 @@ pub(super) fn run<T, E>(
     };
     let (error, missing, change) =
         run_checked(entity, cause, read_set, features, &mut capture_result);
-    match (error, result.expect("run_checked calls the body at least once")) {
+    match (error, result.expect("`run_checked` calls the transaction's closure at least once")) {
         _ if !missing.is_empty() => RunOutcome::NeedsRows(missing),
         (Some(error), _) => RunOutcome::Aborted(error),
         (None, Ok(value)) => RunOutcome::Completed(value, change),
@@ -404,13 +409,15 @@ pub(super) fn run<T, E>(
     }
 }
 
-/// Runs `body` to completion without a backend, and returns its result and change set.
+/// Runs the transaction `body` without a cluster, and returns its result and its writes. The caller
+/// must apply the writes.
 ///
-/// The first call to `fetch` asks for no rows. Each later call asks for one range that the body
-/// needs. The caller is responsible for applying the change set.
+/// Rows come from the closure `fetch`. The first call to `fetch` asks for no rows. Each later call
+/// asks for one range of rows that `body` needs.
 ///
 /// # Errors
-/// Returns a [`TxnError`] if the run was aborted. An error from `body` is in the inner result.
+/// Returns a [`TxnError`] if the transaction was aborted. An error that `body` itself returns is in
+/// the inner `Result`.
 pub fn run_locally<T, E>(
     entity: &EntityId,
     cause: ChangeCause,

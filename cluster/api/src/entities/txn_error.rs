@@ -15,7 +15,7 @@ pub enum TxnError {
     TooNew,
     /// The row or message uses a field or variant that older nodes cannot read. See
     /// [`super::Row::ADDITIONS`].
-    #[error("not all nodes support this data format yet: upgrade them")]
+    #[error("not all nodes support this data format yet: upgrade the older nodes")]
     FeatureDisabled,
     /// The row or message does not have the expected type.
     #[error("a row does not have the expected type")]

@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(
             already_suffixed.with_sender_suffix(&sender).without_suffix(),
             Some(already_suffixed),
-            "an id that already has a suffix should get a second one"
+            "a message id that already has a suffix should get a second suffix"
         );
         assert_eq!(MessageId::new("~0123456789abcdef").unwrap().without_suffix(), None);
     }

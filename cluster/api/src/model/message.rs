@@ -39,8 +39,9 @@ pub struct Message {
     pub expires_ms: u64,
     /// The encrypted content.
     pub content: Bytes,
-    /// The blob that stores a large content. The cluster fetches the blob before it gives the
-    /// message to a frontend, so frontends see `None` unless the content is lost.
+    /// A reference to the blob that holds the message's content, if the content is too large for a
+    /// row. The cluster loads that content before it gives the message to a frontend. A frontend
+    /// therefore sees a reference here only if the content is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blob: Option<Box<Blob>>,
 }

@@ -24,11 +24,11 @@ pub trait Auth: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
-    /// Assigns a device id to a new public key, regardless of its current owner, and revokes all
-    /// its API keys.
+    /// Assigns a device id to a new public key, even if the id already has an owner. Also revokes
+    /// all API keys of the device.
     ///
-    /// Does nothing if the device was registered after `since_ms`, the time of the request in
-    /// milliseconds since the Unix epoch.
+    /// `since_ms` is the time at which the reassignment was requested, in milliseconds since the
+    /// Unix epoch. The call does nothing if the device was registered after that time.
     fn reassign_device(
         &self,
         device: &DeviceId,
@@ -72,7 +72,7 @@ pub trait Auth: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<bool, RelayError>>;
 
     /// Returns the device that owns an API key. If the device has never signed a registration, the
-    /// first use of a key revokes its other keys.
+    /// first use of an API key revokes all other API keys of that device.
     fn authenticate(
         &self,
         key: &ApiKey,
@@ -85,17 +85,20 @@ pub trait Auth: Send + Sync + 'static {
     /// node with its API key.
     fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint>;
 
-    /// Redeems a resume ticket locally, without contacting other nodes.
+    /// Checks and uses up a resume ticket, which is a single-use token that lets a client continue
+    /// its connection on this node. The call does not contact other nodes.
     ///
-    /// The returned principal may be passed to [`crate::Messaging::connect`], which checks its API
-    /// key. Any other action requires a successful [`Auth::verify_principal`] first.
+    /// The returned principal may be passed directly to [`crate::Messaging::connect`], because that
+    /// call checks the device's API key. Before using the principal for anything else, check it
+    /// with [`Auth::verify_principal`].
     ///
     /// # Errors
     /// Returns [`RelayError::Unauthenticated`] if the ticket is expired, used, forged or for
     /// another node. Returns [`RelayError::Unavailable`] if this node is not part of a cluster yet.
     fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
 
-    /// Checks that the API key for which a resume ticket was issued is still valid.
+    /// Checks that the principal's API key is still valid. This check is needed if the client
+    /// authenticated with a resume ticket instead of the API key itself.
     fn verify_principal(
         &self,
         principal: &Principal,
@@ -224,8 +227,8 @@ pub struct Registration {
 /// The proof that a registration request comes from the device itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegistrationProof {
-    /// The request has neither a signature nor an API key. It contains the public key, but anyone
-    /// may know that.
+    /// The request has neither a signature nor an API key. It contains the device's public key, but
+    /// that proves nothing, because anyone may know a public key.
     None,
     /// An API key of the device.
     ApiKey,

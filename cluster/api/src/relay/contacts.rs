@@ -65,7 +65,8 @@ pub enum AcceptPolicy {
     #[default]
     #[serde(rename = "everybody")]
     Everyone,
-    /// Accepts senders that the device has sent a message to since it chose this policy.
+    /// Accepts a sender if this device has sent a message to that sender. Only messages that the
+    /// device sent after it chose this policy count.
     #[serde(rename = "known")]
     Contacted,
     /// Accepts only approved contacts.
@@ -90,7 +91,8 @@ pub enum ContactChange {
     SetPolicy(AcceptPolicy),
     /// Approves or blocks a contact, or removes the entry if the state is `None`.
     Set(DeviceId, Option<ContactState>),
-    /// Approves the recipient of an outgoing message, unless it is already approved or blocked.
+    /// Approves a device as a contact, because a message was sent to that device. Does nothing if
+    /// that device is already approved or blocked.
     AutoApprove(DeviceId),
     /// Enables or disables push notifications. See [`crate::Messaging::next_device_to_wake`].
     SetPushEnabled(bool),

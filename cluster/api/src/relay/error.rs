@@ -17,30 +17,33 @@ pub enum RelayError {
     /// The recovery code does not belong to the device or is no longer valid.
     #[error("the recovery code is not valid")]
     InvalidRecoveryCode,
-    /// Signed requests have set the maximum number of recovery codes within two weeks.
+    /// Too many recovery codes were set within two weeks by requests that were authorized by a
+    /// signature.
     #[error("too many recovery codes were set recently")]
     TooManyRecoveryCodes,
     /// The device has the maximum number of linked devices.
-    #[error("too many linked devices")]
+    #[error("too many linked devices: remove an existing link first")]
     TooManyLinks,
-    /// The message id was already used with different content.
+    /// The sender has already sent a message with the same id but different content.
     #[error("this message id was already used with different content")]
     MessageConflict,
     /// The message's content is larger than [`crate::model::MAX_CONTENT_BYTES`].
-    #[error("the content is too large")]
+    #[error("the message content is too large")]
     TooLarge,
     /// Disk space is too low for large content or for new devices. Small messages from established
     /// devices are still accepted. Nothing was stored.
-    #[error("not enough disk space for large content or new devices, try again later")]
+    #[error(
+        "not enough disk space to accept large content or data from new devices, try again later"
+    )]
     NoSpace,
     /// The recipient's mailbox is full, or the sender has used up its share of the mailbox.
     #[error("the recipient's mailbox is full")]
     MailboxFull,
     /// The sender has reached its cluster-wide quota of pending messages. Nothing was stored.
-    #[error("the sender's quota for pending messages is exceeded")]
+    #[error("the sender has too many pending messages and has exceeded its quota")]
     SenderQuotaExceeded,
     /// The recipient does not accept messages from this sender.
-    #[error("the recipient does not accept the message")]
+    #[error("the recipient does not accept the message from this sender")]
     NotAccepted,
     /// The device has the maximum number of contacts.
     #[error("too many contacts")]

@@ -35,15 +35,15 @@ pub struct MessageRef {
     pub message_id: MessageId,
 }
 
-/// A message to be stored.
+/// A message that a device submits for storage in the recipient's mailbox.
 #[derive(Clone, Debug)]
 pub struct NewMessage {
     /// The authenticated sender.
     pub sender: DeviceId,
     /// Whether the sender registered less than a day ago. See [`crate::Principal::is_new_device`].
     pub is_new_device: bool,
-    /// Whether sending a message approves its recipient as a contact. See
-    /// [`crate::AcceptPolicy::Contacted`].
+    /// Whether the recipient automatically becomes an approved contact of the sender when this
+    /// message is sent. See [`crate::AcceptPolicy::Contacted`].
     pub auto_approves_contacts: bool,
     /// The recipient device.
     pub recipient: DeviceId,
@@ -55,11 +55,11 @@ pub struct NewMessage {
     pub ttl: Option<Duration>,
     /// The encrypted content, at most [`crate::model::MAX_CONTENT_BYTES`] long.
     pub content: Bytes,
-    /// The number of metadata bytes at the start of `content`. Duplicate detection ignores these
-    /// bytes.
+    /// The number of bytes at the start of `content` that hold metadata. These bytes are ignored
+    /// when the content is compared with an earlier message to detect a duplicate.
     pub metadata_bytes: u32,
-    /// The receipt to send when the message leaves the recipient's mailbox, if the sender requested
-    /// one.
+    /// The delivery receipt, if the sender requested one. The sender gets the receipt when the
+    /// message is acknowledged or expires.
     pub receipt: Option<Box<Receipt>>,
 }
 
@@ -76,8 +76,9 @@ pub struct QuotaCheck {
     pub bytes: u64,
 }
 
-/// The possible contents of a delivery receipt, which is a message from the recipient to the
-/// sender. Canceled messages produce no receipt.
+/// The two alternative contents of a delivery receipt. The receipt is a message from the recipient
+/// to the sender, which reports that the original message was acknowledged or has expired. No
+/// receipt is sent for a canceled message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// The receipt's content if the message is acknowledged.
@@ -103,7 +104,8 @@ pub struct Accepted {
 pub struct FetchOptions {
     /// Maximum number of messages to return (1 to 1,000).
     pub limit: usize,
-    /// Maximum time to wait for the first message (up to 60 s). Zero returns immediately.
+    /// Maximum time to wait for a message if there is none to return (up to 60 s). With zero, the
+    /// call returns immediately.
     pub wait: Duration,
     /// Returns only messages after this priority and sequence number in delivery order.
     pub after: Option<(Priority, u64)>,
@@ -121,7 +123,7 @@ pub enum AckItem {
 /// A frame that is forwarded but never stored, such as `audio_stream` or `video_signal`.
 #[derive(Clone, Debug)]
 pub struct EphemeralFrame {
-    /// The authenticated sender.
+    /// The device that sent the frame. It has already been authenticated.
     pub sender: DeviceId,
     /// The recipient device.
     pub recipient: DeviceId,
@@ -133,7 +135,8 @@ pub struct EphemeralFrame {
 /// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EphemeralOutcome {
-    /// The live data frame was sent to at least one node to which the recipient is connected.
+    /// The frame of live data was forwarded to at least one node on which the recipient has a
+    /// connection.
     Forwarded,
     /// The recipient has no open connection.
     Unavailable,

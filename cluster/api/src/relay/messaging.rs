@@ -1,4 +1,4 @@
-//! Sending and receiving messages.
+//! The interface for sending messages to devices and receiving messages from mailboxes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,8 +49,9 @@ pub trait Messaging: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u32, RelayError>>;
 
-    /// Returns a message's status. Returns `None` if the message was never accepted, or left its
-    /// mailbox longer ago than the deduplication window.
+    /// Returns a message's delivery status. Returns `None` if the message was never accepted. Also
+    /// returns `None` if the message has left its mailbox and the time for which message ids are
+    /// remembered (the deduplication window) has passed.
     fn message_status(
         &self,
         message: MessageRef,

@@ -12,14 +12,16 @@ use crate::model::{Message, Priority};
 
 /// A connection's subscription to a mailbox. Dropping it unsubscribes.
 pub trait Session: Send + Sync + 'static {
-    /// Reports that the connection has written these messages to its socket. They then no longer
-    /// count against the connection's limit on unwritten messages, so more messages can be pushed.
+    /// Reports that the connection has written these messages to its socket. Flow control limits
+    /// how many messages may wait to be written, so this call allows the cluster to push more
+    /// messages.
     fn mark_delivered(&self, items: &[(Priority, u64)]);
 
-    /// Acknowledges messages and returns the number of acknowledgements that were accepted.
+    /// Acknowledges messages, and returns how many of the acknowledgements were accepted.
     ///
-    /// Messages that were never passed to this connection are ignored. The call returns
-    /// immediately, and the session retries until the acknowledgement is committed.
+    /// An acknowledgement is ignored if its message was never passed to this connection. The call
+    /// returns immediately. The session then retries in the background until the acknowledgements
+    /// are committed.
     fn acknowledge(&self, items: &[AckItem]) -> u32;
 
     /// Reports that the device's WebSocket library has received these messages, although the
@@ -54,10 +56,11 @@ pub trait Session: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Accepted, RelayError>>;
 }
 
-/// A connection's bounded queue for pushes from the cluster.
+/// A bounded queue through which the cluster passes messages and other events to one client
+/// connection.
 pub trait PushSink: Send + Sync + 'static {
-    /// Enqueues a push without blocking. Returns the push as an error if the queue is full or
-    /// closed.
+    /// Adds an event to the connection's queue without blocking. If the queue is full or closed,
+    /// returns the event in `Err`.
     fn push(&self, push: Push) -> Result<(), Push>;
 
     /// Returns `true` if a rejected push should be retried after [`Session::resume_after`].
@@ -81,9 +84,9 @@ pub enum Push {
         priority: Priority,
         /// The first skipped sequence number.
         from: u64,
-        /// The last skipped sequence number.
+        /// The sequence number of the last message that the device will not receive (inclusive).
         to: u64,
-        /// The reason for the gap: `"expired"` or `"cancelled"`.
+        /// The reason why the messages will not be delivered: `"expired"` or `"cancelled"`.
         reason: &'static str,
     },
     /// A frame of live data that is never stored, such as call audio. The frontend that serves the

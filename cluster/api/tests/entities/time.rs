@@ -1,4 +1,4 @@
-//! Shard time and clock offsets in transactions.
+//! Tests of the times that a transaction reads after the wall clock has jumped.
 
 use heliograph_cluster_api::entities::{ClockOffsets, EntityId, EntityKind, Transaction, TxnError};
 use heliograph_testkit::TestEntity;

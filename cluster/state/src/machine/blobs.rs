@@ -1,13 +1,14 @@
-//! Tracks which blobs a shard references and which rows own them.
+//! Tracks which blobs (large files or messages) a shard uses, and which rows refer to each blob.
 //!
-//! The blob data is stored outside the rows, in the blob store. The command that stores an owning
-//! row also acquires the blob, and deleting that row releases it. Message copies for linked devices
-//! share a blob, which is released with its last owner.
+//! The data of a blob is stored outside the rows, in the blob store. A row that refers to a blob is
+//! an *owner* of that blob. Storing the row *acquires* the blob, and deleting the row *releases*
+//! it. The copies of a message for linked devices share one blob, which is kept until its last
+//! owner is deleted.
 //!
-//! A blob id starts with a commit deadline in shard time, after which the blob cannot be acquired.
-//! A blob released before its deadline leaves a tombstone, so that a duplicate command cannot
-//! acquire it again. A chunk on disk is therefore safe to delete once its deadline has passed and
-//! no row references it.
+//! A blob's id starts with a deadline on the shard's replicated clock. After this deadline, the
+//! blob can no longer be acquired. If a blob is released before its deadline, the shard stores a
+//! tombstone, so that a duplicate command cannot acquire the blob again. A blob's chunks are
+//! therefore safe to delete once the deadline has passed and no row refers to the blob.
 
 use std::collections::BTreeSet;
 
@@ -52,8 +53,8 @@ pub struct BlobRow {
     pub root: Checksum,
     /// The rows that reference the blob.
     pub owners: Vec<BlobOwner>,
-    /// Whether the blob counts toward the quota for devices registered less than a day ago. Copied
-    /// from [`UploadedBlob::from_new_device`].
+    /// Whether the blob counts toward the shared quota of new devices, which are devices that
+    /// registered less than a day ago. The value is copied from [`UploadedBlob::from_new_device`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_new_device: bool,
 }
@@ -96,8 +97,9 @@ pub(crate) struct BlobTracker {
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// The blobs that lost their last reference since this list was last emptied.
     pub(super) released: Vec<ReleasedBlob>,
-    /// Change in the total size of the blobs sent by devices that were less than a day old, in
-    /// bytes. The state machine reads and resets this value after each batch of commands.
+    /// The number of bytes by which the blob storage of new devices has grown or shrunk. A new
+    /// device is one that registered less than a day ago. The state machine reads and resets this
+    /// value after each batch of commands.
     pub(super) new_device_bytes_delta: i64,
 }
 
@@ -369,24 +371,29 @@ mod tests {
         assert_eq!(
             send(&mut shard, copy.clone()),
             Outcome::NotUploaded,
-            "a released blob must be rejected"
+            "a message that refers to an already deleted blob must be rejected"
         );
         let tombstone_count = |shard: &TestShard| {
             let (from, to) = (layout::blob_tombstone(blob_id(0, 0)), [0xff; 3]);
             shard.merged_rows().scan(&from, &to, 99).unwrap().len()
         };
         assert_eq!(tombstone_count(&shard), 1);
-        // The marker (tombstone) of the deleted blob is no longer needed after the deadline in the
-        // blob's id. Check that the next blob deletion removes the marker.
+        // A deleted blob leaves a marker (tombstone), which is needed only until the deadline in
+        // the blob's id. Move the clock past that deadline. Deleting another blob must then remove
+        // the old marker.
         shard.advance_to(61);
         assert_eq!(
             send(&mut shard, copy),
             Outcome::NotUploaded,
-            "a blob past its deadline must be rejected"
+            "a blob must be rejected after the deadline in its id has passed"
         );
         send(&mut shard, with_blob(message(1, "a", "3", "x"), 70, 1));
         acknowledge(&mut shard, 2);
-        assert_eq!(tombstone_count(&shard), 1, "only the last blob's tombstone should remain");
+        assert_eq!(
+            tombstone_count(&shard),
+            1,
+            "only the tombstone of the most recently deleted blob should remain"
+        );
     }
 
     #[test]

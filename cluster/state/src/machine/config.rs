@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Limits that a shard enforces. They affect command outcomes, so all replicas must use the same
-/// values.
+/// The limits that a shard enforces. All replicas must use the same limits, because the limits
+/// affect the results of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardConfig {
     /// Maximum number of pending messages per mailbox. The default of 10,000 covers a month offline
@@ -22,9 +22,11 @@ pub struct ShardConfig {
     pub dedup_window_ms: u64,
     /// Maximum number of deduplication entries per shard. 1 million entries use about 60 MB.
     pub max_dedup_entries: usize,
-    /// Maximum number of skipped sequence ranges kept per mailbox and priority. Adding another
-    /// range drops the oldest. Consecutive expired messages form one range, so the default of 128
-    /// is only reached if acknowledgements separate the ranges.
+    /// Maximum number of ranges of expired or canceled messages that are remembered for each
+    /// priority of a mailbox. Adding another range drops the oldest range.
+    ///
+    /// Consecutive expired messages form a single range. The default of 128 is therefore only
+    /// reached if acknowledged messages lie between the expired ones.
     pub max_gaps: usize,
     /// Limits on the share of a mailbox that senders may fill.
     #[serde(default, skip_serializing_if = "SenderShares::is_default")]
@@ -42,15 +44,15 @@ pub struct SenderShares {
 }
 
 impl Default for SenderShares {
-    /// Returns shares that prevent a single sender, or many new devices, from filling a mailbox and
-    /// blocking other senders.
+    /// Returns the default limits. They prevent one sender, or many new devices together, from
+    /// filling a mailbox so that other senders are rejected.
     fn default() -> Self {
         Self { sender_percent: 25, new_devices_percent: 50 }
     }
 }
 
 impl SenderShares {
-    /// Shares that let any sender fill the whole mailbox.
+    /// Limits of 100%, which let any sender fill the whole mailbox.
     pub const UNLIMITED: Self = Self { sender_percent: 100, new_devices_percent: 100 };
 
     fn is_default(&self) -> bool {

@@ -96,18 +96,19 @@ impl MessageScan {
         Ok(())
     }
 
-    /// Returns the sort key of the next message row, for merging scans in delivery order. Returns
-    /// `None` if no rows are left.
+    /// Returns the sort key of the next message row, or `None` if no rows are left. The caller uses
+    /// this key to merge several scans in delivery order.
     ///
-    /// If the row's key is corrupt, the result is `Some(None)`, which sorts first. The caller then
-    /// decodes that row and reports the error.
+    /// If the row's storage key is corrupt, the result is `Some(None)`. That value sorts first, so
+    /// the caller decodes the row next and reports the error.
     fn next_position(&self) -> Option<Option<(Reverse<Priority>, u64)>> {
         let (key, _) = self.rows.front()?;
         Some(layout::parse_message_position(key).map(|(priority, seq)| (Reverse(priority), seq)))
     }
 }
 
-/// Reads the messages and gaps of one priority, starting at sequence number `from`.
+/// Reads a page of a mailbox's messages with the given priority, starting at sequence number
+/// `from`. The page also lists the sequence numbers of messages that expired or were canceled.
 ///
 /// The page has at most `limit` messages and `max_bytes` bytes of rows and blobs, but the first
 /// message may exceed `max_bytes`. Messages past their TTL are included until an `Expire` command
@@ -185,14 +186,15 @@ pub fn first_pending_seq(
     found.first().map(|(key, _)| parse_position(key).map(|(_, seq)| seq)).transpose()
 }
 
-/// Maximum number of messages examined in a lookup by id.
+/// Maximum number of messages that are examined when a message is looked up by its id.
 ///
-/// Two devices may use the same id by accident, but 64 matches require deliberate collisions.
-/// Messages beyond the limit can be acknowledged once they are offered again.
+/// Two devices may use the same id by accident, but 64 messages have the same id only if that is
+/// deliberate. A message beyond this limit can still be acknowledged after it has been delivered to
+/// the client again.
 const MAX_ID_MATCHES: usize = 64;
 
-/// Returns the pending messages that have the given sender-assigned id, oldest first. `fingerprint`
-/// is the fingerprint of the recipient and message id.
+/// Returns the pending messages that have a given message id, oldest first. The id is specified by
+/// `fingerprint`, which is a hash of the recipient and the id that the sender chose.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -204,9 +206,9 @@ pub fn find_by_id(
     find_indexed(rows, mailbox, fingerprint, |row| row.fingerprint == fingerprint)
 }
 
-/// Finds the pending messages that were copied from the mailbox of a linked device and whose
-/// message id ends in `suffix`. The relay adds a suffix to the id of each such copy (see
-/// [`MessageId::suffix`]).
+/// Finds pending messages by the suffix of their message id. This works only for messages that were
+/// copied from the mailbox of a linked device. The relay adds a suffix to the id of each such copy
+/// (see [`MessageId::suffix`]).
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -231,7 +233,7 @@ fn find_indexed(
             layout::parse_id_index_position(&key).ok_or(rows::corruption("id index key"))?;
         let stored = message_value(rows, mailbox, position)?;
         let (value, is_retained) = stored.ok_or(rows::corruption(
-            "the message id index lists a message whose row does not exist",
+            "the index of message ids refers to a message that does not exist",
         ))?;
         let row: MessageRow<'_> = rows::decode(&value)?;
         if predicate(&row) {
@@ -361,7 +363,8 @@ fn row_needs_push(row: &MailboxRow) -> bool {
     row.pending_count() > 0 && row.senders.as_ref().is_some_and(|senders| senders.push_enabled)
 }
 
-/// Lists the mailboxes in a slot that have pending messages and push notifications enabled.
+/// Lists the mailboxes that have pending messages and whose device has enabled push notifications.
+/// Searches only one slot (a partition of the key space).
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
@@ -450,7 +453,7 @@ pub struct StoredMessage {
     pub priority: Priority,
     /// The device that sent the message.
     pub sender: DeviceId,
-    /// The id that the sender chose.
+    /// The message id that the sender chose.
     pub message_id: MessageId,
     /// The fingerprint of the recipient and the message id.
     pub fingerprint: u128,
@@ -462,10 +465,10 @@ pub struct StoredMessage {
     pub blob: Option<Blob>,
 }
 
-/// Decodes a row that holds a message, and returns `None` for any other row.
+/// Decodes a row that holds a message. Returns `None` for any other kind of row.
 ///
-/// Also returns `None` for a message that was copied from a linked device's mailbox, because
-/// storing the original message again recreates such copies.
+/// Also returns `None` for a message that was copied from a linked device's mailbox. Such a copy is
+/// not needed, because it is created again when the original message is stored again.
 pub fn decode_stored_message(
     key: &[u8],
     value: &Bytes,
@@ -499,10 +502,10 @@ fn decode_message<'a>(
     Ok((position, rows::decode(value)?))
 }
 
-/// Computes a digest of the device, mailbox, entity and blob rows.
+/// Computes a hash of a shard's device, mailbox, entity and blob rows, for comparing replicas.
 ///
-/// Replicas that have applied the same entries produce the same digest. Rows that are written only
-/// at checkpoints are excluded.
+/// Replicas that have applied the same Raft entries produce the same hash. Rows that are written
+/// only at checkpoints are not included.
 ///
 /// # Errors
 /// Returns a storage error if a row cannot be read.

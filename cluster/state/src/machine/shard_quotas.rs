@@ -30,8 +30,9 @@ pub struct ShardQuotas {
     pub shares: SenderShares,
     /// Maximum number of pending messages for an unregistered device id.
     pub max_unregistered_messages: u32,
-    /// Maximum size of the pending messages for an unregistered device id, in bytes. It only needs
-    /// to cover a device that is about to register.
+    /// Maximum total size of the pending messages for an unregistered device id, in bytes. This
+    /// quota can be small, because it only has to hold the messages that arrive shortly before a
+    /// device registers.
     pub max_unregistered_bytes: u64,
 }
 

@@ -78,8 +78,8 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
     }
 }
 
-/// Replaces the message's content with a blob of the given size and commit deadline, stored on
-/// replicas 1 and 2.
+/// Replaces the message's content with a reference to a blob of length `bytes`. The blob counts as
+/// stored on replicas 1 and 2, and the shard accepts it until `deadline_ms`.
 pub fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
     let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };

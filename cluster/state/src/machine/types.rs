@@ -10,19 +10,19 @@ use crate::model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum MessageOrigin {
-    /// The kind of sender is not recorded. The message is handled as in older releases, which
-    /// neither limit each sender's share of a mailbox nor support suffixes on message ids.
+    /// The kind of sender is not recorded, so the rules of older releases apply. Under those rules,
+    /// one sender may fill a whole mailbox, and suffixes on message ids are not supported.
     #[default]
     Unspecified,
     /// A device that registered more than a day ago.
     EstablishedDevice,
     /// A device that registered within the last day.
     NewDevice,
-    /// A delivery receipt. The device that receives the receipt has asked for it, so the receipt is
-    /// stored even if that device does not accept messages from the sender.
+    /// The message is a delivery receipt. A device always accepts a receipt, even from a sender
+    /// that it otherwise rejects, because the device itself asked for the receipt.
     Receipt,
-    /// A message that application logic in the cluster (an entity) sends on behalf of a device. The
-    /// limit on that device's share of the mailbox does not apply.
+    /// The message comes from an entity (an application object in the cluster), which sends it on
+    /// behalf of a device. The limit on how much of the mailbox one sender may fill does not apply.
     Entity,
 }
 
@@ -95,7 +95,7 @@ impl TryFrom<u8> for RemovalReason {
             1 => Ok(Self::Acknowledged),
             2 => Ok(Self::Expired),
             3 => Ok(Self::Cancelled),
-            _ => Err("removal reason must be between 1 and 3"),
+            _ => Err("the code for a message's removal reason must be between 1 and 3"),
         }
     }
 }
@@ -107,21 +107,26 @@ pub struct Gap {
     pub from: u64,
     /// The last skipped sequence number (inclusive).
     pub to: u64,
-    /// The reason for the gap: [`RemovalReason::Expired`] or [`RemovalReason::Cancelled`].
+    /// The reason why these messages will never be delivered: [`RemovalReason::Expired`] or
+    /// [`RemovalReason::Cancelled`].
     pub reason: RemovalReason,
 }
 
-/// The messages and gaps of one priority with sequence numbers in `from..end`. Numbers in neither
-/// `items` nor `gaps` were acknowledged.
+/// One page of a mailbox's messages for one priority. It covers the sequence numbers `from..end`.
+///
+/// `items` holds the pending messages, and `gaps` lists the messages that expired or were canceled.
+/// Any other sequence number in the range belongs to an acknowledged message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuePage {
     /// The first sequence number that was requested.
     pub from: u64,
     /// The first sequence number that this page does not cover.
     pub end: u64,
-    /// The pending messages in ascending order, including any that are past their TTL.
+    /// The pending messages, ordered by sequence number. This includes messages whose TTL has
+    /// passed but that have not been removed yet.
     pub items: Vec<Arc<Message>>,
-    /// The skipped ranges in ascending order, clipped to `from..end`.
+    /// The ranges of sequence numbers whose messages expired or were canceled, in ascending order.
+    /// Each range is shortened to fit within `from..end`.
     pub gaps: Vec<Gap>,
 }
 
@@ -132,7 +137,7 @@ pub struct QueueCounts {
     pub next_seq: u64,
     /// Number of pending messages.
     pub count: u32,
-    /// Number of stored ranges of skipped sequence numbers.
+    /// Number of stored ranges of sequence numbers whose messages expired or were canceled.
     pub gaps: u32,
 }
 

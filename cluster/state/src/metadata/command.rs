@@ -54,9 +54,10 @@ pub enum MetadataCommand {
     SetTarget {
         /// The Raft group's id.
         group: GroupId,
-        /// The target nodes, with the preferred leader first.
+        /// The nodes that should host the Raft group, with the preferred leader first.
         target: Vec<NodeId>,
-        /// The placement version that the target was planned for.
+        /// The version of the group's placement on which this change is based. The command is
+        /// rejected if the placement has changed since then.
         expected_version: u64,
     },
     /// Reports that a Raft group's voters now match the replicas that were assigned to the group.
@@ -125,12 +126,13 @@ pub enum MetadataCommand {
         /// Bit set of the features to enable.
         features: u64,
     },
-    /// Makes a node active again after the restart for which it was drained. Has no effect if the
-    /// node is being drained for a different restart, or for any other reason.
+    /// Reports that a node has restarted after it was drained for that restart, and makes the node
+    /// active again. Has no effect if the node's current drain is for a different restart or for
+    /// another reason.
     Restarted {
         /// The node's id.
         node: NodeId,
-        /// The random number that identified the node's process when it was drained for the
+        /// The random id of the process that the node was running when it was drained, before the
         /// restart.
         boot_id: u64,
     },

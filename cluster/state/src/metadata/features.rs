@@ -1,17 +1,17 @@
-//! Rules for enabling a cluster [`Feature`], which is a format or behavior that all nodes must
-//! support.
+//! Rules for enabling a cluster [`Feature`]. A feature is a format or behavior that may be used
+//! only if all nodes support it.
 //!
-//! In a new cluster, the leader of the metadata group enables the features that all members report
-//! as supported. Any other feature is enabled when the operator finishes an upgrade. A feature is
-//! never disabled, and a process that does not support an enabled feature cannot join.
+//! In a new cluster, the leader of the metadata group automatically enables the features that all
+//! members support. Further features are enabled when the operator finishes an upgrade. A feature
+//! is never disabled again. A node cannot join unless it supports all enabled features.
 
 pub use heliograph_cluster_api::{Feature, SUPPORTED_FEATURES};
 use heliograph_transport::NodeId;
 
 use super::{member::MemberState, topology::Topology};
 
-/// Returns `true` if the cluster is so new that it has not enabled any feature yet. Every release
-/// supports at least one feature, so this state is temporary.
+/// Returns `true` if the cluster was just created and has not enabled any feature yet. This state
+/// is always temporary, because every release supports at least one feature that is then enabled.
 pub fn is_bootstrapping(topology: &Topology) -> bool {
     topology.features == 0
 }
@@ -26,7 +26,8 @@ pub fn required_nodes(topology: &Topology) -> impl Iterator<Item = NodeId> {
 /// Returns the bit set of features to enable automatically. In a new cluster, these are the
 /// features that all members support. In any other cluster, the set is empty.
 ///
-/// `announced` returns the features that a node supports, and must return 0 if they are unknown.
+/// The closure `announced` must return the features that a given node supports, or 0 if the node's
+/// features are unknown.
 pub fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
     match is_bootstrapping(topology) {
         true => required_nodes(topology).fold(u64::MAX, |bits, node| bits & announced(node)),
@@ -64,8 +65,8 @@ mod tests {
         assert_eq!(
             auto_enabled(&topology(0b01), |_| 0b11),
             0,
-            "once the cluster has a feature, further features should not be enabled \
-             automatically"
+            "no features should be enabled automatically once the cluster has at least one \
+             enabled feature"
         );
         assert_eq!(
             auto_enabled(&topology(0), |node| u64::from(node.0)),

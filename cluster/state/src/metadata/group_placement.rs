@@ -25,15 +25,15 @@ pub struct Placement {
     /// The group's voters at the time when its Raft membership was last reported to match the
     /// desired replicas.
     pub voters: Vec<Replica>,
-    /// Replicas that were desired earlier, but were dropped from `target` before the membership
-    /// change was reported as complete. They may be voters until the Raft membership next matches
-    /// `target`.
+    /// Replicas that were removed from `target` while a membership change was still unfinished.
+    /// They may have become voters in the meantime. They are listed here until the Raft membership
+    /// matches `target` again.
     pub abandoned: Vec<Replica>,
     /// Non-voting replicas. Only the metadata group has them, one on every node that is not a
     /// voter.
     pub learners: Vec<Replica>,
-    /// The nodes whose replica is being copied again from the leader. The list is cleared when the
-    /// Raft membership next matches `target`.
+    /// The nodes whose replica was discarded and is being copied again from the leader. The list is
+    /// cleared once the group's Raft membership matches `target` again.
     pub reseeding: Vec<NodeId>,
     /// A counter that increases each time the desired replicas change. A Raft group without data
     /// may be initialized only while this counter is 0.
@@ -155,8 +155,9 @@ impl Placement {
             return Err(ReseedError::NotTargeted);
         }
         if self.involves(node) {
-            // A membership change may be in progress, so the real voters may be either
-            // `self.voters` or `self.target`. Both sets must keep a majority of healthy replicas.
+            // A membership change may be in progress, so the actual voters may be either
+            // `self.voters` or `self.target`. Discard the replica only if both sets still have a
+            // majority of healthy replicas without it.
             for config in [&self.voters, &self.target] {
                 let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
                 let healthy = nodes(config).filter(is_healthy).count();
@@ -184,7 +185,8 @@ impl Placement {
         self.reseeding.clear();
     }
 
-    /// Overwrites the voters and the target without consensus. Used by quorum recovery.
+    /// Replaces both the current voters and the desired replicas with `voters`, without a Raft
+    /// membership change. This is used to recover a group that has lost its quorum.
     pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
         self.version += 1;
         self.abandoned.clear();
@@ -273,7 +275,8 @@ mod tests {
         placement.retarget(&[A, B, C]);
         assert!(
             !placement.is_settled(),
-            "the group must not be settled while any of the three targets may be in effect"
+            "the membership change must not count as complete while any of the three requested \
+             node sets may be in effect"
         );
         placement.settle();
         assert!(placement.is_settled());
@@ -289,7 +292,8 @@ mod tests {
         assert_eq!(
             placement.reseed(B),
             Ok(replica(B, 2)),
-            "a replica can be re-seeded a second time"
+            "it should be possible to discard the same replica again while it is still being \
+             copied"
         );
         placement.settle();
         assert_eq!(placement.voters, [replica(A, 0), replica(B, 2), replica(C, 0)]);
@@ -304,8 +308,9 @@ mod tests {
         placement.retarget(&[B, C, D]);
         assert_eq!(placement.reseed(A), Err(ReseedError::NotTargeted));
         assert!(placement.reseed(D).is_ok());
-        // B, C and D may already be the voters, and D's replica was just discarded. Discarding B's
-        // replica too would leave C as the only healthy voter.
+        // The membership change to nodes B, C and D may already have taken effect, and D's replica
+        // was just discarded. Discarding B's replica must therefore fail, because C would be the
+        // only healthy voter.
         assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
     }
 

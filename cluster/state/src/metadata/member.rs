@@ -14,8 +14,8 @@ pub enum MemberState {
     Draining,
     /// The node's replicas are moving to other nodes, after which it can be removed.
     Leaving,
-    /// The node has been told to give up its leaderships for a restart. It becomes active again
-    /// once its process has restarted.
+    /// The node is being prepared for a restart, and must not lead any Raft group. It becomes
+    /// active again once its process has restarted.
     Restarting {
         /// The random number that identifies the node's process from before the restart.
         boot_id: u64,

@@ -22,38 +22,46 @@ pub(crate) const MAX_DEVICE_QUOTAS: usize = 1_000;
 /// The default of the setting `pong-retention`, which is how long a message is kept after only a
 /// WebSocket Pong has confirmed it. Most users open the app again within 24 hours.
 const DEFAULT_PONG_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
-/// Smallest allowed quota for a sender, as (messages, bytes). A smaller quota could not be enforced
-/// reliably, because shards do not report senders with low usage to each other.
+/// The smallest quota that an operator may set for a sender, as `(messages, bytes)`. A smaller
+/// quota could not be enforced reliably, because shards tell each other only about senders with
+/// high usage.
 pub(crate) const MIN_SENDER_QUOTA: (u64, u64) = (100, 1024 * 1024);
 
-// The name of each validated setting and its valid range, as `SettingError` reports them.
-const SENDER_MESSAGES: (&str, &str) = ("sender-messages", "from 100, or none");
-const SENDER_SIZE: (&str, &str) = ("sender-size", "from 1MiB, or none");
-const SENDER_FILES_SIZE: (&str, &str) = ("sender-files-size", "from 1MiB, or none");
-const MESSAGE_SIZE: (&str, &str) = ("message-size", "from 1KiB to 1MiB");
-const REQUESTS_PER_SECOND: (&str, &str) = ("requests-per-second", "from 1 to 1000000");
-const REQUESTS_BURST: (&str, &str) = ("requests-burst", "from 1 to 1000000");
-const REGISTRATIONS_BURST: (&str, &str) = ("registrations-burst", "from 1 to 1000000");
-const TIMESTAMP_SKEW: (&str, &str) = ("timestamp-skew", "from 1s to 1day");
-const PONG_RETENTION: (&str, &str) = ("pong-retention", "from 1s to 366days");
+// Each of these constants holds a setting's name and a description of its valid values.
+// `SettingError` shows both when a value is invalid.
+const SENDER_MESSAGES: (&str, &str) =
+    ("sender-messages", "at least 100 messages, or `none` for no limit");
+const SENDER_SIZE: (&str, &str) = ("sender-size", "at least 1MiB, or `none` for no limit");
+const SENDER_FILES_SIZE: (&str, &str) =
+    ("sender-files-size", "at least 1MiB, or `none` for no limit");
+const MESSAGE_SIZE: (&str, &str) = ("message-size", "a size from 1KiB to 1MiB");
+const REQUESTS_PER_SECOND: (&str, &str) = ("requests-per-second", "a number from 1 to 1000000");
+const REQUESTS_BURST: (&str, &str) = ("requests-burst", "a number from 1 to 1000000");
+const REGISTRATIONS_BURST: (&str, &str) = ("registrations-burst", "a number from 1 to 1000000");
+const TIMESTAMP_SKEW: (&str, &str) = ("timestamp-skew", "a duration from 1s to 1day");
+const PONG_RETENTION: (&str, &str) = ("pong-retention", "a duration from 1s to 366days");
 const STUN_URLS: (&str, &str) = ("stun-urls", "addresses such as stun:turn.example.org:3478");
 const TURN_URLS: (&str, &str) = ("turn-urls", "addresses such as turn:turn.example.org:3478");
-const BANNED_NETWORKS: (&str, &str) = ("banned-networks", "at most 1000 networks");
-const SHARED_NETWORKS: (&str, &str) = ("shared-networks", "at most 100 networks");
-const TTL_MAX: (&str, &str) = ("max-ttl", "from 1m to 366days");
+const BANNED_NETWORKS: (&str, &str) = ("banned-networks", "a list of at most 1000 networks");
+const SHARED_NETWORKS: (&str, &str) = ("shared-networks", "a list of at most 100 networks");
+const TTL_MAX: (&str, &str) = ("max-ttl", "a duration from 1m (1 minute) to 366days");
 const TTL_DEFAULT: (&str, &str) = ("default-ttl", "from 1s to `max-ttl`");
-const DEVICE_RATE: (&str, &str) = ("device-bandwidth", "from 1KiB, or none");
-const LINK_RATE: (&str, &str) = ("connection-bandwidth", "from 1KiB, or none");
-const REGISTRATIONS_PER_HOUR: (&str, &str) = ("registrations-per-hour", "up to 1000000, or none");
-const SENDER_SHARE: (&str, &str) = ("sender-share", "from 1 to 100");
-const NEW_DEVICE_SHARE: (&str, &str) = ("new-device-share", "from 1 to 100");
+const DEVICE_RATE: (&str, &str) =
+    ("device-bandwidth", "at least 1KiB per second, or `none` for no limit");
+const LINK_RATE: (&str, &str) =
+    ("connection-bandwidth", "at least 1KiB per second, or `none` for no limit");
+const REGISTRATIONS_PER_HOUR: (&str, &str) =
+    ("registrations-per-hour", "a number up to 1000000, or `none` for no limit");
+const SENDER_SHARE: (&str, &str) = ("sender-share", "a percentage from 1 to 100");
+const NEW_DEVICE_SHARE: (&str, &str) = ("new-device-share", "a percentage from 1 to 100");
 const MAILBOX_MESSAGES: (&str, &str) = ("mailbox-messages", "from 100 to 100000");
 const MAILBOX_SIZE: (&str, &str) = ("mailbox-size", "from 1MiB to 1GiB");
 const UNREGISTERED_MESSAGES: (&str, &str) = ("unregistered-messages", "from 1 to 10000");
-const UNREGISTERED_SIZE: (&str, &str) = ("unregistered-size", "from 1KiB to 64MiB");
-const DEDUP_WINDOW: (&str, &str) = ("dedup-window", "from 1m to 1day");
-const NEW_DEVICE_DISK_SHARE: (&str, &str) = ("new-device-disk-share", "from 1 to 100");
-const CONNECTIONS_BY_ADDRESS: (&str, &str) = ("connections-per-address", "up to 1000000, or none");
+const UNREGISTERED_SIZE: (&str, &str) = ("unregistered-size", "a size from 1KiB to 64MiB");
+const DEDUP_WINDOW: (&str, &str) = ("dedup-window", "a duration from 1m (1 minute) to 1day");
+const NEW_DEVICE_DISK_SHARE: (&str, &str) = ("new-device-disk-share", "a percentage from 1 to 100");
+const CONNECTIONS_BY_ADDRESS: (&str, &str) =
+    ("connections-per-address", "a number up to 1000000, or `none` for no limit");
 
 /// Cluster-wide settings, replicated to every node through the metadata group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,8 +76,8 @@ pub struct ClusterSettings {
     pub default_ttl_ms: u64,
     /// Limits for shards and mailboxes.
     pub shard_config: ShardConfig,
-    /// Desired number of replicas per shard. It is 0 in clusters created by older releases, where
-    /// each node uses its configured value.
+    /// Desired number of replicas per shard. It is 0 if an older release created the cluster. In
+    /// that case, each node uses the number from its own configuration.
     #[serde(default)]
     pub replicas: u8,
     /// Limits that frontends enforce on clients.
@@ -214,8 +222,8 @@ impl ClusterSettings {
         let (client_limits, limits, runtime) =
             (&self.client_limits, &self.shard_config, &self.runtime);
         let quotas = self.shard_quotas();
-        // For some limits, 0 means unlimited. Treat 0 as `u64::MAX` for those limits, so that it
-        // passes the check for the minimum.
+        // For some limits, 0 means unlimited. Convert 0 to `u64::MAX` for those limits, so that 0
+        // is not rejected for being below the minimum.
         let zero_as_unlimited = |bytes: u64| if bytes == 0 { u64::MAX } else { bytes };
         let checks: [((&str, &str), u64, u64, u64); 27] = [
             (MESSAGE_SIZE, client_limits.max_message_bytes, KIB, MAX_CONTENT_BYTES as u64),
@@ -243,7 +251,8 @@ impl ClusterSettings {
             (SENDER_SIZE, zero_as_unlimited(runtime.sender_bytes), MIN_SENDER_QUOTA.1, u64::MAX),
             (SENDER_FILES_SIZE, zero_as_unlimited(runtime.sender_file_bytes), MIB, u64::MAX),
             (NEW_DEVICE_DISK_SHARE, runtime.new_device_capacity_percent.into(), 1, 100),
-            // The network lists are limited because every request scans them.
+            // Limit the length of the lists of shared and banned networks, because they are
+            // searched for every request.
             (SHARED_NETWORKS, runtime.shared_networks.len() as u64, 0, 100),
             (BANNED_NETWORKS, runtime.banned_networks.len() as u64, 0, 1_000),
             (TIMESTAMP_SKEW, runtime.timestamp_skew_ms(), 1000, 24 * 60 * MINUTE_MS),
@@ -260,7 +269,8 @@ impl ClusterSettings {
                 0,
                 0,
             ),
-            // No listener accepts more than 1,000,000 connections.
+            // A connection limit above 1,000,000 would have no effect, because no listener accepts
+            // that many connections.
             (CONNECTIONS_BY_ADDRESS, runtime.connections_per_address.into(), 0, 1_000_000),
         ];
         match checks.iter().find(|(_, value, min, max)| !(min..=max).contains(&value)) {
@@ -314,7 +324,8 @@ pub struct ClientLimits {
     pub max_ttl_ms: u64,
     /// Sustained rate limit for requests and frames, per second, for one device on one node.
     pub requests_per_second: u32,
-    /// Burst limit for requests and frames, for one device on one node.
+    /// Number of requests and frames that one device may send to one node in a burst, before
+    /// `requests_per_second` applies.
     pub requests_burst: u32,
 }
 
@@ -380,15 +391,15 @@ pub struct RuntimeSettings {
     /// Allowed client clock skew in milliseconds ([`ClientPolicy::max_timestamp_skew`]). If `None`,
     /// each node uses its configuration file.
     pub timestamp_skew_ms: Option<u64>,
-    /// The message acknowledgment mode ([`ClientPolicy::acknowledgement`]). If `None`, each node
-    /// uses its configuration file.
+    /// How WebSocket clients acknowledge messages ([`ClientPolicy::acknowledgement`]). If `None`,
+    /// each node uses the value from its own configuration file.
     pub acknowledgement: Option<AckPolicy>,
-    /// STUN server URLs for
-    /// [`NodeInfo::ice_server_urls`](heliograph_cluster_api::NodeInfo::ice_server_urls). If `None`, each
-    /// node uses its configuration file.
+    /// The STUN server URLs that are offered to clients through
+    /// [`NodeInfo::ice_server_urls`](heliograph_cluster_api::NodeInfo::ice_server_urls). If `None`,
+    /// each node uses the URLs from its own configuration file.
     pub stun_urls: Option<Vec<String>>,
-    /// TURN server URLs that are offered to clients. If `None`, each node uses its configuration
-    /// file.
+    /// The TURN server URLs that are offered to clients. If `None`, each node uses the URLs from
+    /// its own configuration file.
     pub turn_urls: Option<Vec<String>>,
     /// How long a message is kept after only a WebSocket Pong has confirmed it, in milliseconds.
     /// The field is left out of the encoding until an operator sets it, because release 0.2 cannot
@@ -460,7 +471,11 @@ pub fn validate_quota(quota: &Quota) -> Result<(), SettingError> {
         (MAILBOX_MESSAGES, quota.mailbox_messages.map(u64::from), 100..=100_000),
         (MAILBOX_SIZE, quota.mailbox_bytes, MIB..=1024 * MIB),
         (SENDER_FILES_SIZE, quota.file_bytes.filter(|max| *max > 0), MIB..=u64::MAX),
-        (("rate", "from 1KiB, or none"), quota.rate.filter(|rate| *rate > 0), 1024..=u64::MAX),
+        (
+            ("rate", "at least 1KiB per second, or `none` for no limit"),
+            quota.rate.filter(|rate| *rate > 0),
+            1024..=u64::MAX,
+        ),
     ];
     match checks.iter().find(|(_, value, range)| value.is_some_and(|value| !range.contains(&value)))
     {
@@ -503,7 +518,7 @@ mod tests {
         assert_eq!(
             validate_with(Setting::MaxTtlMs(86_400_000)),
             Err("default-ttl"),
-            "default-ttl must be lowered before max-ttl"
+            "setting max-ttl below the current default-ttl should be rejected"
         );
         assert_eq!(validate_with(Setting::RequestsPerSecond(0)), Err("requests-per-second"));
         assert_eq!(validate_with(Setting::RequestsBurst(0)), Err("requests-burst"));

@@ -47,7 +47,8 @@ impl MetadataStateMachine {
         self.topology.as_ref()
     }
 
-    /// Replaces the topology from a backup with the topology of the restored cluster.
+    /// Writes `topology` over the stored topology. This is used when a cluster is restored from a
+    /// backup, because the rows still describe the original cluster.
     pub fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
         write_topology(rows, topology);
     }
@@ -252,8 +253,9 @@ impl Topology {
             return Err(MetadataOutcome::VersionConflict(placement.version));
         }
         let is_duplicate = |(index, node): (usize, &NodeId)| target[..index].contains(node);
-        // A cluster may have been created with more metadata voters than `MAX_REPLICAS`. Accept up
-        // to the current number, so that such a group can shrink step by step.
+        // A cluster may have been created with more than `MAX_REPLICAS` voters in its metadata
+        // group. In that case, allow as many nodes as the group has now, so that it can shrink one
+        // voter at a time.
         let max = MAX_REPLICAS.max(placement.target.len());
         if !(1..=max).contains(&target.len()) || target.iter().enumerate().any(is_duplicate) {
             return Err(MetadataOutcome::BadTarget);
@@ -307,8 +309,8 @@ impl Topology {
         let member = self.member_mut(node)?;
         member.token_hash = token_hash;
         if !member.admitted {
-            // The node has not joined with its current disk yet, so it has no replicas to discard.
-            // Only its join token changes.
+            // Only replace the node's join token. The node has not joined with its current disk
+            // yet, so it has no replicas that need to be discarded.
             return Ok(());
         }
         member.incarnation += 1;
@@ -364,8 +366,8 @@ impl Topology {
                     member.incarnation += 1;
                     member.admitted = false;
                     member.storage_id = None;
-                    // Require a join token whose hash is all zeros. No such token exists, so the
-                    // node cannot join again.
+                    // Prevent the lost node from joining again. To do so, require a join token
+                    // whose hash is all zeros, which no real token has.
                     member.token_hash = Some([0; 32]);
                 }
             }

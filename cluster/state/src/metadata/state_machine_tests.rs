@@ -159,8 +159,9 @@ fn features_accumulate_and_are_encoded_only_once_enabled() {
     assert_eq!((harness.topology().features, harness.topology().version), (0b11, version));
     let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
     let fixture = include_str!("../../../fixtures/topology-v2.hex").trim();
-    // The `features` field is encoded only once a feature is enabled. The MessagePack array then
-    // has six fields (0x96) instead of five (0x95).
+    // The topology's `features` field is encoded only if a feature is enabled. The stored row must
+    // therefore be a MessagePack array of six fields (0x96), while the fixture without features has
+    // five (0x95).
     assert!(hex(&row).starts_with("0296") && fixture.starts_with("0295"));
     assert_eq!(
         MetadataStateMachine::load(&harness.rows).unwrap().topology(),

@@ -61,14 +61,20 @@ impl Topology {
     pub fn shard_of(&self, slot: Slot) -> ShardId {
         let shards = self.shards.len() as u32;
         let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
-        ShardId(u16::try_from(shard).expect("slot < SLOT_COUNT, so shard < shards ≤ 256"))
+        ShardId(u16::try_from(shard).expect(
+            "the slot is below SLOT_COUNT, so the shard id is below the shard count, which is \
+             at most 256",
+        ))
     }
 
     /// Returns the first slot (partition of the key space) that `shard` owns, according to
     /// [`Self::shard_of`].
     pub fn first_slot(&self, shard: ShardId) -> Slot {
         let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
-        Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOT_COUNT"))
+        Slot(
+            u16::try_from(slot)
+                .expect("the shard id is below the shard count, so the slot is below SLOT_COUNT"),
+        )
     }
 
     /// Returns the placement of `shard`, or `None` if the shard does not exist.
@@ -148,7 +154,8 @@ impl Topology {
         all
     }
 
-    /// Returns the quota overrides for the mailboxes in `shard`.
+    /// Returns the limits of those mailboxes in `shard` that have their own quota instead of the
+    /// default quota.
     pub fn quota_overrides(&self, shard: ShardId) -> QuotaOverrides {
         let shard_quotas = self.settings.shard_quotas();
         let quotas = self.settings.runtime.quotas.iter();
@@ -164,8 +171,8 @@ impl Topology {
     }
 }
 
-/// Returns `true` if operators can change the setting even in a cluster that has not enabled
-/// `Feature::RuntimeSettings`.
+/// Returns `true` for the settings that operators can always change. All other settings can be
+/// changed only if the cluster has enabled `Feature::RuntimeSettings`.
 fn is_baseline_setting(setting: &Setting) -> bool {
     matches!(
         setting,

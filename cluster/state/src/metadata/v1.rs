@@ -1,6 +1,9 @@
-//! Decoding of topologies in format version 1, which must stay readable but is no longer written.
+//! Decodes cluster topologies that were stored in format version 1. This format is no longer
+//! written, but must stay readable.
 //!
-//! Version 1 has one incarnation per node and no zones, and stores replicas as plain node ids.
+//! Version 1 has no availability zones, and stores each replica as a plain node id. Its incarnation
+//! counter, which increases when data is replaced, exists once per node instead of once per
+//! replica.
 
 use heliograph_transport::NodeId;
 use serde::Deserialize;

@@ -34,9 +34,9 @@ impl PlannerState<'_> {
                 }
             }
         }
-        // Mark a node as exhausted if no chain of replica moves leads from it to a node with at
-        // least two fewer replicas. Later steps of the same plan cannot create such a chain, so the
-        // search can skip that node.
+        // `is_exhausted` marks the nodes that the search can skip. A node is marked if no chain of
+        // replica moves leads from it to a node with at least two fewer replicas. The mark stays
+        // valid, because later steps of the same plan cannot create such a chain.
         let mut is_exhausted = vec![false; self.nodes.len()];
         while self.can_balance() {
             let candidates = (0..self.nodes.len())
@@ -51,8 +51,9 @@ impl PlannerState<'_> {
                 if group.is_changed {
                     continue; // Move only one replica of a group at a time.
                 }
-                // If a group has only one or two voters, replacing one in a single step is unsafe.
-                // Add the new replica now, and remove the old replica in a later step.
+                // If a group has only one or two voters, it is unsafe to replace a voter in a
+                // single step. In that case, only add the new replica now. A later step removes the
+                // old replica.
                 let leaving = (group.voters.len() > 2).then_some(hop.from);
                 let target = self.swap_replica(&group.target, leaving, Some(hop.to));
                 if !self.is_safe(group, &target) {
@@ -111,8 +112,11 @@ impl PlannerState<'_> {
         Vec::new()
     }
 
-    /// Finds the nodes to which the replica of group `index` may move from the node `from`. Calls
-    /// `on_visit` for each such node in `unvisited`, and removes the node from that list.
+    /// Finds the possible destinations for a replica. The replica belongs to the Raft group `index`
+    /// and is now on the node `from`.
+    ///
+    /// Only the nodes in `unvisited` are considered. Each possible destination is passed to
+    /// `on_visit` and removed from `unvisited`.
     fn visit(
         &self,
         index: GroupIndex,
@@ -193,9 +197,12 @@ impl PlannerState<'_> {
         }
     }
 
-    /// Finds a chain of leadership transfers from the node `source` to a node that leads at least
-    /// two fewer groups. If there is no such chain, marks all visited nodes in `is_exhausted`, so
-    /// that later searches skip them.
+    /// Finds a chain of leadership transfers that reduces the number of groups that the node
+    /// `source` leads. The chain must end at a node that leads at least two fewer groups than
+    /// `source`.
+    ///
+    /// If there is no such chain, marks all visited nodes in `is_exhausted`, so that later searches
+    /// skip them.
     fn find_transfer_path(
         &self,
         source: NodeIndex,

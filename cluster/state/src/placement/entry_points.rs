@@ -69,8 +69,8 @@ fn plan_repairs(planner: &mut PlannerState<'_>) {
         (*fault_tolerance, *reason, *index)
     });
     for (_, _, index) in needed {
-        // Repairs that were planned earlier in this loop have changed the number of replicas per
-        // node. Plan this group's repair again with the current numbers.
+        // Plan this group's repair again instead of reusing the earlier result. The repairs of
+        // other groups in this loop have changed the number of replicas per node since then.
         let is_moving = !planner.groups[index].is_settled;
         if (is_moving || planner.can_move())
             && let Some((target, reason)) = planner.plan_repair(index)

@@ -26,7 +26,10 @@ pub fn initial_placement(
         is_live: true,
     };
     let shard = |(index, target): (usize, Vec<NodeId>)| GroupView {
-        group: GroupId(u32::try_from(index).expect("the shard count is a u16")),
+        group: GroupId(
+            u32::try_from(index)
+                .expect("the shard count is a u16, so each shard's index fits in a u32"),
+        ),
         desired_replicas: usize::from(replicas),
         weight: 1,
         voters: target.clone(),
@@ -66,9 +69,10 @@ fn round_robin(nodes: &[NodeId], shards: usize, replicas: usize) -> Vec<Vec<Node
     (0..shards)
         .map(|shard| {
             let leader = shard % count;
-            // Each time the leaders have cycled through all nodes, shift the choice of followers by
-            // one node. If a node fails, its leaderships are then spread evenly over the other
-            // nodes.
+            // The shards take their leaders from the node list in turn. After each full pass
+            // through the list, shift the choice of followers by one node. Shards with the same
+            // leader then have different followers, so if that leader fails, its shards get new
+            // leaders on different nodes.
             let shift = (shard / count) % (count - 1).max(1);
             let follower = |rank: usize| {
                 let step = 1 + (rank + shift) % (count - 1).max(1);

@@ -39,7 +39,8 @@ pub fn observe(
     replicas: u8,
 ) -> ClusterView {
     let node = |member: &Member| {
-        // Place no replicas on a node that is only invited, because it may never join.
+        // Hide an invited node from the planner, so that it gets no replicas. The node has not
+        // joined yet, and may never join.
         if member.state == MemberState::Invited {
             return None;
         }
@@ -56,8 +57,9 @@ pub fn observe(
     let staying = nodes.iter().filter(|node| node.status != PlacementStatus::Leaving).count();
     let voters = match usable.count() {
         METADATA_VOTERS.. => METADATA_VOTERS,
-        // Use fewer metadata voters if too few nodes will stay in the cluster. Otherwise, the
-        // metadata group could prevent the removal of a node that no shard needs.
+        // Give the metadata group fewer voters if too few nodes will stay in the cluster.
+        // Otherwise, a leaving node could not be removed, because the metadata group would still
+        // need it as a voter.
         _ => SMALL_CLUSTER_METADATA_VOTERS.min(staying.max(usize::from(replicas))),
     };
     let metadata = group(METADATA_GROUP, &topology.metadata, voters, 0);

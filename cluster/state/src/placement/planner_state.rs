@@ -1,7 +1,8 @@
 //! The working state of the planner that assigns replicas to nodes.
 //!
-//! Nodes, availability zones and Raft groups are referenced by index. The numbers of replicas and
-//! leaders per node include the changes that have been planned so far.
+//! The planner refers to nodes, availability zones and Raft groups by their index in a list. It
+//! counts the replicas and leaders on each node, and these counts include the changes that it has
+//! planned so far.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ pub(super) struct PlannerNode {
     pub(super) is_live: bool,
     /// Number of replicas assigned to the node.
     pub(super) load: usize,
-    /// Number of groups that prefer the node as leader.
+    /// Number of Raft groups for which this node is the preferred leader.
     pub(super) leader_count: usize,
     /// Number of replicas that are being copied to this node and are not voters yet.
     pub(super) incoming: usize,
@@ -86,8 +87,8 @@ impl<'a> PlannerState<'a> {
                 incoming: 0,
             });
         }
-        // A group may list a node that the cluster view does not contain. Treat such a node as
-        // lost, and put it in an availability zone that no known node uses.
+        // A Raft group may list a node that is missing from the planner's list of nodes. Treat such
+        // a node as lost, and assign it to an extra availability zone that contains no known node.
         let unknown_zone = zones.len();
         let mut find = |nodes: &mut Vec<PlannerNode>, id: &NodeId| {
             *index.entry(*id).or_insert_with(|| {
@@ -235,8 +236,8 @@ impl<'a> PlannerState<'a> {
                 self.nodes[*node].incoming += 1;
             }
         }
-        // Count the group as moving, unless it was already counted because an earlier membership
-        // change is still in progress.
+        // Increment the number of groups that are moving replicas. Skip a group with an unfinished
+        // membership change, because that group has already been counted.
         self.moving += usize::from(reason.moves_replicas() && entry.is_settled);
         self.steps.push(PlacementStep {
             group: self.view.groups[group].group,

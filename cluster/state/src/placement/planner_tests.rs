@@ -108,8 +108,8 @@ fn replicas_of_lost_node_are_replaced_in_same_zone() {
     let steps = plan(&view, PlannerLimits::REPAIRS_ONLY);
     assert_eq!(reasons(&steps), [MoveReason::Replace, MoveReason::Replace]);
     assert_eq!(ids(&steps[0]), [1, 2, 4]);
-    // The lost node was the preferred leader of the second group. The new preferred leader must be
-    // a node that already has the group's data.
+    // The lost node was the preferred leader of the second group. The planner must choose a node
+    // that already has the group's data as the new preferred leader, and not the newly added node.
     assert_eq!(ids(&steps[1]), [2, 1, 4]);
 }
 
@@ -243,9 +243,9 @@ fn replicas_spread_into_unused_zone() {
 
 #[test]
 fn multi_hop_path_balances_when_single_move_cannot() {
-    // Node 1 has too many replicas, and node 3 has none. Node 3 is in zone b, but most groups on
-    // node 1 already have a replica in that zone, on node 2. Only the other groups can move from
-    // node 1 to node 3.
+    // Node 1 has too many replicas, and node 3 has none. Nodes 2 and 3 are both in zone b. Most
+    // groups on node 1 already have a replica on node 2, so they cannot move a second replica into
+    // zone b. Only the groups without a replica on node 2 can move from node 1 to node 3.
     let mut view =
         view(&["a", "b", "b", "d"], &[&[1, 2], &[1, 2], &[1, 2], &[1, 4], &[4, 1], &[4, 2]]);
     for group in &mut view.groups {
@@ -497,8 +497,8 @@ proptest! {
         let mut view = view;
         let limits = PlannerLimits { max_balancing: 3, max_moving: 4, ..PlannerLimits::BACKGROUND };
         converge(&mut view, limits, seed)?;
-        // If a group still has a majority of live voters, its lost replicas must have been
-        // replaced, unless no other node is available.
+        // Check that the planner has replaced the replicas on lost nodes. A lost replica may remain
+        // only if its group lacks a majority of live voters, or if no other node is available.
         let is_free = |node: &&NodeView| node.status == PlacementStatus::Available;
         let available = view.nodes.iter().filter(is_free).count();
         for group in &view.groups {

@@ -61,15 +61,16 @@ impl PlannerState<'_> {
         let remaining = self.swap_replica(&group.target, Some(old), None);
         let is_usable = |node: &&NodeIndex| self.nodes[**node].is_usable();
         if remaining.iter().filter(is_usable).count() >= group.desired_replicas {
-            // The group has enough replicas without the one on node `old`, so remove that replica
-            // without adding another.
+            // Remove the replica on node `old` without a replacement, because the group has enough
+            // other replicas.
             return Some((remaining, reason));
         }
         let mut outgoing = group.voters.iter().filter(|node| !group.target.contains(node));
         if let Some(previous) = outgoing.find(|node| is_usable(node) && self.nodes[**node].is_live)
         {
-            // The group was moving a replica away from a node that is still healthy and still has
-            // the data. Cancel that move and use the node again.
+            // The group is in the middle of moving a replica away from the node `previous`. That
+            // node is still healthy and still has the data, so cancel the move and use the node as
+            // the replacement.
             return Some((self.swap_replica(&group.target, Some(old), Some(*previous)), reason));
         }
         // If no node can take a new replica, plan no change. Keeping the replica on node `old` is
@@ -129,8 +130,8 @@ impl PlannerState<'_> {
             (counts[node.zone], node.load, node.id)
         })?;
         if counts[self.nodes[old].zone] < 2 {
-            // No availability zone has more than one of the group's replicas. No move can spread
-            // them better, so do not search for a new node.
+            // Each of the group's replicas is already in a different availability zone. No move can
+            // improve that, so do not search for another node.
             return None;
         }
         let remaining = self.swap_replica(&group.target, Some(old), None);

@@ -63,7 +63,7 @@ pub struct GroupView {
     pub weight: usize,
     /// The nodes that should host the group, with the preferred leader first.
     pub target: Vec<NodeId>,
-    /// The group's last reported voters.
+    /// The nodes that were the Raft group's voters when its membership was last reported.
     pub voters: Vec<NodeId>,
     /// The nodes that should host the group but whose new replica is not a voter yet. This includes
     /// a node whose old, discarded replica is still listed as a voter.
@@ -87,8 +87,8 @@ pub struct ClusterView {
 pub struct PlannerLimits {
     /// Maximum number of groups that move concurrently.
     pub max_moving: usize,
-    /// Limits the replica moves that only serve to balance the cluster. Such a move starts only
-    /// while fewer than this many Raft groups are moving replicas.
+    /// Limit for replica moves whose only purpose is to balance the cluster. The planner starts
+    /// such a move only if the number of Raft groups that are moving replicas is below this limit.
     pub max_balancing: usize,
     /// Maximum number of replicas moving to one node concurrently.
     pub max_incoming: usize,
@@ -97,7 +97,8 @@ pub struct PlannerLimits {
 }
 
 impl PlannerLimits {
-    /// Default limits, which repair quickly and balance slowly.
+    /// The default limits of the placement planner. They allow many concurrent replica moves for
+    /// repairs, but only a few for balancing the cluster.
     pub const BACKGROUND: Self = Self {
         max_moving: MAX_MOVING_GROUPS,
         max_balancing: MAX_BALANCING_MOVES,

@@ -29,8 +29,8 @@ use crate::{
     network::{BoxFuture, Handler, Lane},
 };
 
-/// Maximum number of data chunks to take from a QUIC stream in one read. 32 is about the number of
-/// packets that are received in one batch.
+/// Maximum number of data chunks to take from a QUIC stream in one read. The value is 32 because
+/// about that many packets arrive in one batch from the socket.
 const READ_BATCH_CHUNKS: usize = 32;
 
 /// A handler's response future, with panics caught.
@@ -108,9 +108,9 @@ async fn dispatch_frame(
     }
 }
 
-/// Serves a request from the peer. The handler starts on the task that reads the stream, so
-/// requests on one stream start in order. If the handler does not complete immediately, it
-/// continues in its own task.
+/// Serves a request from the peer. The handler first runs on the task that reads the stream, so
+/// that requests on the same stream start in order. If the handler does not complete immediately,
+/// it is moved to a task of its own.
 async fn serve_call(
     link: &Arc<Link>,
     index: usize,
@@ -203,7 +203,10 @@ fn reply_frame(
             (FrameHeader { kind: FrameKind::Response, id, deadline_ms: 0 }, payload)
         }
         Some(payload) => {
-            tracing::error!(bytes = payload.len(), "response exceeds the frame size limit");
+            tracing::error!(
+                bytes = payload.len(),
+                "cannot send the response to a peer, because it exceeds the frame size limit"
+            );
             rejection_frame(id, REJECT_FAILED)
         }
         None => rejection_frame(id, REJECT_DECLINED),

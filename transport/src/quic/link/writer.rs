@@ -24,8 +24,9 @@ use crate::{
     network::Lane,
 };
 
-/// Payloads up to this size are copied into a shared buffer, and larger ones are queued without
-/// copying. Copying 4 KiB costs about as much as an extra QUIC chunk.
+/// Maximum size of a payload that is copied into a shared send buffer. Larger payloads are passed
+/// to QUIC as separate chunks, without copying. At 4 KiB, copying costs about as much as handling a
+/// separate chunk.
 const MAX_COPY_BYTES: usize = 4 * 1024;
 
 /// Number of bytes to allocate at a time for the buffer into which small outgoing frames are
@@ -112,12 +113,13 @@ impl LaneQueue {
         Ok(())
     }
 
-    /// Adds a frame to the send queue, waiting for space if the queue is full. If there is still no
-    /// space at `deadline`, the frame is dropped.
+    /// Adds a frame to the send queue, and waits for space if the queue is full. If there is still
+    /// no space at `deadline`, the frame is dropped.
     ///
-    /// For a large frame, returns `false` immediately if the waiting large frames would together
-    /// exceed the queue's byte limit. This avoids keeping thousands of large responses in memory
-    /// that cannot be sent in time. Small frames may always wait.
+    /// Small frames may always wait. Large frames may wait only while their total size is within
+    /// the queue's byte limit. For a large frame that exceeds this total, the call returns `false`
+    /// immediately. This avoids keeping thousands of large responses in memory that cannot be sent
+    /// in time.
     pub(crate) async fn push_until(
         &self,
         header: FrameHeader,
@@ -183,8 +185,8 @@ impl LaneQueue {
                 }
             }
             self.not_empty.notified().await;
-            // Yield so that other ready tasks can queue their frames first. One scheduler turn
-            // saves packets and system calls.
+            // Yield to the scheduler once, so that other ready tasks can queue their frames too.
+            // Sending those frames together needs fewer packets and system calls.
             tokio::task::yield_now().await;
         }
     }

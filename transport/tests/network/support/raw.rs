@@ -1,6 +1,7 @@
-//! A hand-written peer that can violate the protocol on purpose.
+//! A minimal peer for tests, which can violate the node-to-node protocol on purpose.
 //!
-//! It follows `docs/reference/node-protocol.md` and does not use the crate's encoder.
+//! It implements `docs/reference/node-protocol.md` independently, without using this crate's frame
+//! encoder.
 
 use std::{net::SocketAddr, sync::Arc};
 

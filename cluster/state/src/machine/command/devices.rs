@@ -76,7 +76,8 @@ pub struct SetRecoveryCode {
     pub proof: RecoveryProofHash,
 }
 
-/// The form of a [`heliograph_cluster_api::RecoveryProof`] that is stored in the Raft log.
+/// A [`heliograph_cluster_api::RecoveryProof`] as it is stored in the Raft log. The log contains
+/// only the hash of a recovery code, never the code itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryProofHash {
     /// The hash of a valid recovery code.

@@ -62,9 +62,9 @@ pub enum EntityCommand {
         entity: EntityAddress,
         /// The message's inbox sequence number.
         seq: u64,
-        /// Number of attempts since the message last entered the inbox.
+        /// Number of attempts to process the message since it was last put into the entity's inbox.
         attempts: u32,
-        /// The kind of failure.
+        /// The category of the error that prevented the message from being processed.
         reason: IssueKind,
         /// A description of the failure for operators.
         detail: String,
@@ -95,8 +95,9 @@ pub struct OutboxEpoch {
     /// A counter that increases each time the sending shard starts a new generation of sequence
     /// numbers.
     pub number: u64,
-    /// The last sequence number that the sending shard had assigned before this generation of
-    /// numbers began, according to the state from which the shard resumed.
+    /// The last sequence number that the sending shard had assigned before the current epoch
+    /// (generation of sequence numbers) began. The value comes from the older state, such as a
+    /// backup, from which the shard resumed.
     pub previous_last_seq: u64,
 }
 
@@ -124,8 +125,8 @@ pub struct EntityChange {
     /// Uploaded blobs (data too large for the Raft log) to attach to the entity. Each comes with
     /// the key of the row that will reference it.
     pub blobs: Vec<(Bytes, UploadedBlob)>,
-    /// An update to the index that this shard keeps for all entities of the same kind, together
-    /// with the address of that index.
+    /// The address of a secondary index, and the update to apply to that index. A shard has one
+    /// such index for each kind of entity.
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
 }
 
@@ -159,7 +160,8 @@ pub enum EntityOutcome {
     /// number its messages have arrived.
     #[serde(rename = "Arrived")]
     Received {
-        /// The last sequence number received from the sending shard.
+        /// The sequence number of the last message that this shard has received from the sending
+        /// shard.
         last_seq: u64,
     },
     /// The messages were ignored because they have outdated sequence numbers. This shard has
@@ -203,8 +205,8 @@ impl EntityCommand {
 }
 
 impl EntityChange {
-    /// Returns the byte strings that this change writes to the index of entities: the index keys,
-    /// followed by the payloads that it publishes to the index's feed.
+    /// Returns the data that this change writes to the secondary index: first the index keys, then
+    /// the payloads for the index's event log (feed).
     pub(crate) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
         indexing

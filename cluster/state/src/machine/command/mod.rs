@@ -40,13 +40,13 @@ pub struct CommandBatch {
 #[non_exhaustive]
 pub enum DecodeError {
     /// The input is empty, so it has no version byte.
-    #[error("command batch is empty")]
+    #[error("the batch of Raft commands is empty and has no version byte")]
     Empty,
     /// The batch has a format version that this build does not support.
-    #[error("command batch has unsupported format version {0}")]
+    #[error("the batch of Raft commands has unsupported format version {0}")]
     Version(u8),
     /// The bytes after the version are not a valid batch.
-    #[error("command batch is malformed")]
+    #[error("the batch of Raft commands is malformed")]
     Malformed,
 }
 
@@ -120,15 +120,15 @@ pub enum Command {
     /// Reassigns a device id to a new public key at an operator's request, and revokes the device's
     /// API keys.
     ///
-    /// Has no effect if the device was already registered with the new public key after the
-    /// operator made the request. If `requested_ms` is 0, the command never takes the id from an
-    /// existing owner: it only reserves a free id for the public key.
+    /// The command has no effect if the device has registered with the new public key since the
+    /// operator's request. If `requested_ms` is 0, the command only reserves an unused id for the
+    /// public key, and never takes an id from its owner.
     #[serde(rename = "Release")]
     ReleaseDevice(ReleaseDevice),
-    /// Stores a message for a device id that the leader found to be unregistered. The mailbox of
-    /// such an id has a small quota, and its messages expire after a day.
+    /// Stores a message for a device id that is not registered, according to the leader. The
+    /// mailbox of an unregistered id has a small quota, and its messages expire after a day.
     ///
-    /// This older form of the command does not limit each sender's share of the mailbox. The
+    /// This is the older form of the command, which lets one sender fill the whole mailbox. The
     /// payload is boxed to keep `Command` small.
     #[serde(rename = "EnqueueForNobody")]
     EnqueueUnregisteredLegacy(Box<Enqueue>),
@@ -250,9 +250,9 @@ pub struct Register {
     /// The rules that decide whether an existing device may register again.
     #[serde(default, skip_serializing_if = "RegistrationRules::is_legacy")]
     pub policy: RegistrationRules,
-    /// Whether to clear the mailbox's contacts and push notification setting if this registration
-    /// replaces the device's owner. That happens when this registration is signed and the previous
-    /// owner never signed one.
+    /// Whether to clear the mailbox's contacts and push notification setting if the device gets a
+    /// new owner through this registration. The owner counts as new if this registration is signed
+    /// and no earlier registration was.
     ///
     /// Always `false` under `RegistrationRules::Legacy`. Requires the feature `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -286,13 +286,15 @@ pub struct UpdateContacts {
     pub mailbox: MailboxKey,
     /// The change to apply to the contact settings.
     pub change: ContactsChange,
-    /// The id of the API key that authenticated the request. If the device no longer has this key,
-    /// the contact settings are not changed. Requires the feature `OwnerChangeReset`.
+    /// The id of the API key that authenticated the request. The contact settings are changed only
+    /// if the device still has this API key. Setting this field requires the feature
+    /// `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<u64>,
 }
 
-/// A change to a mailbox's contact settings. Devices are identified by their sender fingerprints.
+/// A change to a mailbox's contact settings. Each device is identified by a keyed hash of its id
+/// (its sender fingerprint).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContactsChange {
     /// Sets the accept policy. The second field is the fingerprint of the mailbox's own device,
@@ -301,9 +303,11 @@ pub enum ContactsChange {
     SetPolicy(AcceptPolicy, u64),
     /// Approves or blocks a sender. `None` removes the sender from the contact list.
     Set(u64, Option<ContactState>),
-    /// Approves a sender automatically, because the mailbox's owner has sent a message to that
-    /// sender. Has an effect only if the mailbox accepts messages just from approved senders and
-    /// its contact list does not contain this sender yet.
+    /// Approves a device as a sender, because the mailbox's owner has sent a message to that
+    /// device. This has an effect only if both conditions hold:
+    ///
+    /// - The mailbox accepts only approved senders.
+    /// - The device is not in the mailbox's contact list yet.
     #[serde(rename = "Note")]
     AutoApprove(u64),
     /// Enables or disables push notifications for pending messages.
@@ -373,7 +377,7 @@ impl TryFrom<u8> for RegistrationRules {
             0 => Ok(Self::Legacy),
             1 => Ok(Self::FirstUse),
             2 => Ok(Self::WithApiKey),
-            _ => Err("registration rules must be between 0 and 2"),
+            _ => Err("the code for the registration rules must be between 0 and 2"),
         }
     }
 }
@@ -389,11 +393,11 @@ pub struct Enqueue {
     pub message_id: MessageId,
     /// The message's delivery priority.
     pub priority: Priority,
-    /// The message's time to live, in milliseconds of shard time.
+    /// The message's time to live in milliseconds, measured on the shard's replicated clock.
     pub ttl_ms: u64,
-    /// Keyed BLAKE3 fingerprint of (recipient, message id).
+    /// A keyed BLAKE3 hash of the recipient and the message id, used to detect duplicates.
     pub fingerprint: u128,
-    /// Keyed BLAKE3 fingerprint of the sender.
+    /// A keyed BLAKE3 hash that identifies the sending device.
     pub sender_fingerprint: u64,
     /// Keyed BLAKE3 fingerprint of the content.
     pub content_fingerprint: u64,
@@ -401,14 +405,15 @@ pub struct Enqueue {
     pub content: Bytes,
     /// The message's place in its connection's send order. The default value imposes no ordering.
     pub order: SendOrder,
-    /// The blob that holds the ciphertext, if it is too large for a row. `content` is then a prefix
-    /// of the blob's data.
+    /// The blob that holds the encrypted content, if that content is too large for a row. In that
+    /// case, the full content consists of `content` followed by the blob's data.
     #[serde(default)]
     pub blob: Option<Box<UploadedBlob>>,
     /// The kind of sender, which determines the share of the mailbox that it may fill.
     #[serde(default)]
     pub origin: MessageOrigin,
-    /// The receipt to deliver to the sender when the message leaves the mailbox.
+    /// The delivery receipt, if the sender requested one. The sender gets the receipt when the
+    /// message is acknowledged or expires.
     #[serde(default)]
     pub receipt: Option<Box<ReceiptCommand>>,
 }
@@ -456,29 +461,34 @@ impl Serialize for Enqueue {
     }
 }
 
-/// Preserves the order of one connection's messages per mailbox and priority, even if requests are
-/// reordered or retried.
+/// Ordering information that keeps the messages of one connection in order, even if requests are
+/// reordered or retried. Order is kept separately for each mailbox and priority.
 ///
-/// A message is rejected with [`super::Outcome::OutOfOrder`] until its predecessor has been
-/// processed.
+/// Each message names the message that was sent before it. The shard rejects a message with
+/// [`super::Outcome::OutOfOrder`] until that earlier message has been processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SendOrder {
-    /// The number by which the next message on the same connection names this message as its
-    /// predecessor. It is 0 if no later message must wait for this one.
+    /// The number of this message within its connection. The next message on the connection refers
+    /// to this number, so that it is processed after this message. It is 0 if no later message has
+    /// to wait for this one.
     pub number: u16,
     predecessor: Option<Predecessor>,
 }
 
-/// The fingerprint and number of the preceding message. The fingerprint is a byte array because the
-/// alignment of `u128` would add padding to every in-flight message.
+/// Identifies the message that was sent before this one on the same connection, by its fingerprint
+/// (hash) and its number.
+///
+/// The fingerprint is stored as a byte array, because the alignment of `u128` would add padding to
+/// every message in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Predecessor(#[serde(with = "serde_bytes")] [u8; 16], NonZeroU16);
 
 impl SendOrder {
-    /// Creates the ordering information for a message with the given `number`.
+    /// Creates the ordering information for a message. `number` is the message's number within its
+    /// connection.
     ///
-    /// `predecessor` identifies the message that must be processed first, by its fingerprint (hash)
-    /// and its nonzero number. Pass `None` if no earlier message is still waiting for its outcome.
+    /// `predecessor` is the fingerprint (hash) and the nonzero number of the message that must be
+    /// processed first. Pass `None` if all earlier messages already have a result.
     pub fn new(number: u16, predecessor: Option<(u128, u16)>) -> Self {
         let to_predecessor = |(fingerprint, number): (u128, u16)| {
             Some(Predecessor(fingerprint.to_be_bytes(), NonZeroU16::new(number)?))

@@ -1,4 +1,5 @@
-//! Results of applying a command: an outcome for the proposer and effects for the leader's actors.
+//! The results of applying a command. An *outcome* is returned to the caller that proposed the
+//! command. *Effects* report state changes to the tasks on the shard's leader.
 //!
 //! Outcomes are sent between nodes, so add new variants at the end.
 
@@ -55,7 +56,8 @@ pub enum Outcome {
     /// Nodes check the size before they propose a command, so this outcome should not occur. It
     /// exists so that a bug in that check cannot stop the shard.
     TooLarge,
-    /// Another API key in the same slot has this id. Retry with a different key id.
+    /// Another API key in the same slot (partition of the key space) already has this key id. Retry
+    /// with a different key id.
     KeyIdTaken,
     /// The message was not stored, because an earlier message from the same connection has not been
     /// processed yet. See [`crate::machine::SendOrder`].
@@ -84,13 +86,13 @@ pub enum Outcome {
     RecoverySet,
     /// The request was rejected because the recovery code is unknown or no longer valid.
     RecoveryInvalid,
-    /// The request was rejected because too many recovery codes were set using a signature as
-    /// proof.
+    /// The recovery code was not set, because requests that were authorized by a signature have
+    /// already set too many codes.
     #[serde(rename = "RecoveryFull")]
     TooManyRecoveryCodes,
     /// The device was moved to a new phone, and the new API key was issued.
     Recovered {
-        /// The ids of the revoked API keys.
+        /// The ids of the device's old API keys, which the recovery has revoked.
         key_ids: Vec<u64>,
     },
     /// The new quotas are in effect.
@@ -127,7 +129,7 @@ pub enum Effect {
     Enqueued {
         /// The mailbox that received the message.
         mailbox: MailboxKey,
-        /// The stored message.
+        /// The message that was added to the mailbox.
         message: Arc<Message>,
         /// Whether the recipient has enabled push notifications.
         push_enabled: bool,

@@ -38,7 +38,8 @@ impl OfferedMessages {
         let position = message.position();
         if self.by_position.len() < self.capacity || self.contains(position) {
             let id = message.message_id.clone();
-            // A sender can reuse a message id after the deduplication window. The older message is
+            // Two messages can have the same id, because a sender may reuse an id after the
+            // deduplication window. Keep the existing map entry, so that the older message is
             // acknowledged first.
             if let Some(by_id) = self.by_id.get_mut() {
                 by_id.entry(id.clone()).or_insert(position);
@@ -69,8 +70,8 @@ impl OfferedMessages {
     }
 
     pub(super) fn by_id(&self, id: &MessageId) -> Option<(Priority, u64)> {
-        // Several messages can have the same id, and the map keeps the one that is inserted last.
-        // Iterate in reverse so that it keeps the oldest message.
+        // If several messages have the same id, the map keeps only the message that is inserted
+        // last. Iterate in reverse order, so that the map keeps the oldest message.
         let all =
             || self.by_position.iter().rev().map(|(position, offer)| (offer.id.clone(), *position));
         self.by_id.get_or_init(|| all().collect()).get(id).copied()

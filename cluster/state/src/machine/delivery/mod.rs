@@ -1,18 +1,19 @@
-//! The delivery state machine of a mailbox.
+//! The state machine that delivers one mailbox's messages to its subscribed connections.
 //!
-//! The mailbox actor on the shard's leader owns a [`DeliveryState`] while a client is listening.
-//! The actor passes in events ([`DeliveryInput`]) and performs the returned actions
-//! ([`DeliveryOutput`]). The state machine guarantees the following:
+//! While a client is connected, a task on the shard's leader (the mailbox actor) owns a
+//! [`DeliveryState`]. The task passes in events ([`DeliveryInput`]) and performs the returned
+//! actions ([`DeliveryOutput`]). The state machine guarantees the following:
 //!
-//! - Only the newest subscription is served. It starts at the oldest pending message, so it also
-//!   receives the messages in flight to older subscriptions. When it ends, the previous
-//!   subscription resumes. Unacknowledged messages stay pending, so none are lost.
+//! - Only the newest subscription receives messages. It starts at the oldest pending message, so it
+//!   also receives messages that were already sent to older subscriptions. When the newest
+//!   subscription ends, the previous one continues. No message is lost, because messages stay
+//!   pending until they are acknowledged.
 //! - A subscription receives higher priorities first. Within a priority, sequence numbers ascend
-//!   and never repeat. A [`DeliveryOutput::Skipped`] takes the place of messages that will never
-//!   arrive.
-//! - Messages pushed but not yet written are limited by the connection's window. Messages pushed
-//!   but not yet acknowledged are limited by [`DeliveryLimits::max_unacknowledged`].
-//! - A message can be acknowledged only after it was offered (pushed, or returned over REST).
+//!   and never repeat. A [`DeliveryOutput::Skipped`] reports messages that will never arrive.
+//! - The connection's flow control window limits how many pushed messages may wait to be written to
+//!   the socket. [`DeliveryLimits::max_unacknowledged`] limits how many may wait for an
+//!   acknowledgement.
+//! - A message can be acknowledged only after it was pushed to the device or returned over REST.
 //!
 //! This file defines the state, inputs and outputs. The rules are in `push_and_redeliver`.
 
@@ -47,15 +48,17 @@ pub struct SubscriptionId {
 /// Limits that a [`DeliveryState`] enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryLimits {
-    /// Maximum number of unacknowledged messages per subscription. At about 50 ms from push to
-    /// committed acknowledgement, the default of 2,048 allows 40,000 messages per second, more than
-    /// a shard can accept.
-    pub max_unacknowledged: usize,
-    /// Maximum number of messages in one storage read, and in the read-ahead buffer of each
-    /// priority.
+    /// Maximum number of unacknowledged messages per subscription.
     ///
-    /// The default of 128 is 1/8 of a connection's flow control window. It matters only for small
-    /// messages, because larger messages reach `max_read_bytes` first.
+    /// It takes about 50 ms from pushing a message until its acknowledgement is committed. The
+    /// default of 2,048 therefore allows 40,000 messages per second, which is more than a shard can
+    /// accept.
+    pub max_unacknowledged: usize,
+    /// Maximum number of messages in one read from storage. The same limit applies to the
+    /// read-ahead buffer of each priority.
+    ///
+    /// The default of 128 is 1/8 of a connection's flow control window. This limit matters only for
+    /// small messages, because reads of larger messages reach `max_read_bytes` first.
     pub max_read_messages: usize,
     /// Maximum number of bytes in one storage read, and in the read-ahead buffer of each priority.
     /// The default of 1 MiB holds at least 16 messages of the largest size that is stored directly
@@ -64,9 +67,9 @@ pub struct DeliveryLimits {
     /// Maximum number of subscriptions per mailbox, above which the oldest is evicted. The default
     /// of 16 leaves room for stale connections of a device that is switching networks.
     pub max_subscriptions: usize,
-    /// Maximum number of messages that are remembered as pushed or returned over REST, so that the
-    /// client can acknowledge them by message id. If this limit is larger than the mailbox's
-    /// message quota, it is never reached.
+    /// Maximum number of delivered messages that are remembered, so that the client can acknowledge
+    /// them by message id. This covers both pushed messages and messages returned over REST. The
+    /// limit is never reached if it is larger than the mailbox's message quota.
     pub max_offers: usize,
 }
 
@@ -82,14 +85,15 @@ impl Default for DeliveryLimits {
     }
 }
 
-/// The messages that a connection already has when it resubscribes after a leader change. Empty for
-/// a new connection.
+/// The messages that a connection has already received. The connection reports them when it
+/// subscribes again after a leader change. All lists are empty for a new connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionResume {
     /// Messages pushed but not yet written to the socket, as (priority, sequence number, content
     /// bytes).
     pub in_flight: Vec<(Priority, u64, u32)>,
-    /// Messages written to the socket but not yet acknowledged.
+    /// The messages that the connection has written to its socket, but that the device has not
+    /// acknowledged yet.
     pub delivered: Vec<(Priority, u64)>,
     /// Messages that the device acknowledged, but whose acknowledgement the shard has not yet
     /// confirmed.
@@ -115,15 +119,16 @@ pub enum DeliveryInput {
         read_id: u64,
         /// The priority that was read.
         priority: Priority,
-        /// The messages and gaps that the read returned.
+        /// The result of the storage read: the pending messages, and the sequence numbers of
+        /// messages that expired or were canceled.
         page: QueuePage,
     },
     /// A connection subscribed. Subscribing again replaces the connection's previous state.
     Subscribe {
         /// The connection's subscription id.
         id: SubscriptionId,
-        /// Time at which the connection opened, in milliseconds since the Unix epoch. The newest
-        /// connection is served.
+        /// Time at which the connection opened, in milliseconds since the Unix epoch. If a mailbox
+        /// has several connections, only the newest one receives messages.
         connected_ms: u64,
         /// The connection's flow control window.
         window: DeliveryWindow,
@@ -133,7 +138,8 @@ pub enum DeliveryInput {
     },
     /// A connection closed or unsubscribed.
     Unsubscribe(SubscriptionId),
-    /// A connection wrote messages to its socket, which frees space in its window.
+    /// A connection has written messages to its socket. This frees space in the connection's flow
+    /// control window, so more messages can be pushed.
     Written {
         /// The connection's subscription id.
         id: SubscriptionId,
@@ -151,7 +157,8 @@ pub enum DeliveryInput {
     Tick,
 }
 
-/// An action for the mailbox actor. Actions must be performed in the order returned.
+/// An action that the task in charge of a mailbox must perform. The task must perform the actions
+/// in the order in which they are returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeliveryOutput {
     /// Send messages to a connection.
@@ -176,7 +183,7 @@ pub enum DeliveryOutput {
     },
     /// Read messages from storage and pass the result back as [`DeliveryInput::ReadCompleted`].
     Read {
-        /// An id that matches the result to this read request.
+        /// The id of this storage read. The result must be reported with the same id.
         read_id: u64,
         /// The priority to read.
         priority: Priority,
@@ -206,9 +213,9 @@ pub enum DeliveryOutput {
 #[derive(Debug)]
 pub struct DeliveryState {
     limits: DeliveryLimits,
-    /// The time on the shard's clock since which `offers` lists every message that was given to the
-    /// device. A message that was accepted before this time may have been given to the device
-    /// without being listed.
+    /// The time on the shard's clock at which `offers` began to record all messages that are given
+    /// to the device. A message that was accepted earlier may have been given to the device without
+    /// being recorded.
     offers_complete_since_ms: u64,
     /// Messages read ahead from storage for the connection that currently receives messages. There
     /// is one buffer per priority level.

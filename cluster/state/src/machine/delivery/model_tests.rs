@@ -47,8 +47,8 @@ enum Action {
         skip: usize,
         count: usize,
     },
-    /// Applies the oldest proposed acknowledgement to the shard. If `lost` is set, drops the
-    /// proposal instead and does not notify the connection.
+    /// Applies the oldest acknowledgement that has been proposed to the shard. If `lost` is `true`,
+    /// the proposal is dropped instead, and the connection is not notified.
     ApplyProposal {
         lost: bool,
     },
@@ -96,14 +96,16 @@ fn arb_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// A range of sequence numbers that a connection received: (priority, first, last, whether pushed
-/// rather than skipped).
+/// A range of sequence numbers that was reported to a connection. The fields are the priority, the
+/// first number, the last number, and a flag. The flag is `true` if the messages were pushed, and
+/// `false` if they were reported as skipped.
 type ReceivedRange = (Priority, u64, u64, bool);
 
 #[derive(Default)]
 struct Connection {
     received: Vec<ReceivedRange>,
-    /// Messages pushed but not yet written, with their sizes in bytes.
+    /// The messages that were pushed to the connection but not yet written to its socket, with
+    /// their sizes in bytes.
     in_flight: BTreeMap<(Priority, u64), u32>,
     delivered: BTreeSet<(Priority, u64)>,
     unconfirmed: BTreeSet<(Priority, u64)>,
@@ -127,12 +129,13 @@ struct Simulation {
     delivery: DeliveryState,
     connections: BTreeMap<SubscriptionId, Connection>,
     next_connection: u64,
-    /// Requested reads, each with its result once it has been executed.
+    /// The storage reads that the delivery state has requested. Once a read has been executed, its
+    /// result is stored next to it.
     reads: VecDeque<(DeliveryOutput, Option<DeliveryInput>)>,
     proposals: VecDeque<Vec<(Priority, u64)>>,
     acknowledged: BTreeSet<(Priority, u64)>,
-    /// The priority and sequence number of every message that an acknowledgement has named, even if
-    /// the message had already expired.
+    /// The priority and sequence number of every message that the device has tried to acknowledge,
+    /// including messages that had already expired.
     named_in_acks: BTreeSet<(Priority, u64)>,
     skipped: BTreeSet<(Priority, u64)>,
     accepted: BTreeSet<(Priority, u64)>,
@@ -213,8 +216,9 @@ impl Simulation {
             let is_removed =
                 self.acknowledged.contains(&position) || self.skipped.contains(&position);
             assert!(is_removed, "{id:?} did not receive pending message {position:?}");
-            // A connection must be told about each expired message that it will not receive. The
-            // only exception is when the device has acknowledged that message or a later one.
+            // If an expired message is not delivered, the connection must be told that it was
+            // skipped. No such report is needed if the device has acknowledged that message or a
+            // later one.
             let is_unreported =
                 self.skipped.contains(&position) && !self.acknowledged.contains(&position);
             let is_acked_past =
@@ -360,9 +364,9 @@ impl Simulation {
             for _ in 0..lost_pushes {
                 let position =
                     connection.received.last().map(|candidate| (candidate.0, candidate.1));
-                // Simulate that the connection's last pushed message never arrived. This is
-                // possible only if the message was not yet written to the socket and is still in
-                // the mailbox.
+                // Simulate the loss of the last message that was pushed to this connection. A
+                // message can be lost only if it is still in the mailbox and was not yet written to
+                // the socket.
                 let Some(position) =
                     position.filter(|candidate| connection.in_flight.contains_key(candidate))
                 else {
@@ -471,8 +475,9 @@ impl Simulation {
         let id = self.delivery.active().expect("the draining connection is subscribed");
         assert_eq!(self.delivery.outstanding(id), Some((0, 0)));
         let is_drained = |id: &SubscriptionId| self.delivery.outstanding(*id) == Some((0, 0));
-        // An older connection, which no longer receives messages, may still count messages as
-        // unacknowledged that were removed before the last leader change.
+        // Check whether all connections are free of unacknowledged messages. An older connection no
+        // longer receives messages, so it may still list messages that were removed before the last
+        // leader change.
         let is_done = self.connections.keys().all(is_drained);
         assert_eq!(
             self.delivery.passivate().is_some(),

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::model::PRIORITY_COUNT;
 
-/// The state of a subscribed connection that has no unacknowledged messages, in a form that uses
-/// little memory.
+/// The compact form of an idle connection's subscription, which saves memory. It is used only while
+/// the connection has no unacknowledged messages.
 #[derive(Clone, Copy, Debug)]
 struct PassivatedSubscription {
     id: SubscriptionId,
@@ -62,8 +62,9 @@ impl DeliveryState {
         let mut delivery = Self {
             limits,
             offers_complete_since_ms: passivated.offers_complete_since_ms,
-            // The connection that is being served has already received every message. Each
-            // read-ahead buffer therefore starts at the next sequence number to be assigned.
+            // The newest connection has already received every message, so there is nothing to read
+            // from storage. Start each read-ahead buffer at the sequence number that the next new
+            // message will get.
             queues: passivated.tails.map(PriorityQueue::new),
             subscriptions,
             active: None,

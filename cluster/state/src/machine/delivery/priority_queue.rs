@@ -32,7 +32,8 @@ impl Entry {
 struct PendingRead {
     read_id: u64,
     from: u64,
-    /// Messages removed since the read was requested. The read's result may still contain them.
+    /// The messages that were removed from the mailbox after this storage read was requested. The
+    /// result of the read may still contain these messages.
     removed: Vec<(u64, RemovalReason)>,
 }
 
@@ -41,9 +42,9 @@ struct PendingRead {
 pub(super) enum QueueHead<'a> {
     /// No message is ready to be pushed.
     Empty,
-    /// The buffer is empty and a storage read is in progress.
+    /// The read-ahead buffer is empty, and a read from storage is in progress.
     ReadPending,
-    /// The buffer is empty and more messages must be read from storage.
+    /// The read-ahead buffer is empty, so more messages must be read from storage.
     NeedsRead,
     /// A range of sequence numbers that will never be delivered.
     Skip(Gap),
@@ -51,7 +52,8 @@ pub(super) enum QueueHead<'a> {
     Message(&'a Arc<Message>),
 }
 
-/// Messages and gaps of one priority, read ahead for the active subscription.
+/// A read-ahead buffer for one priority of a mailbox. It holds the next messages for the connection
+/// that receives messages, and the ranges of sequence numbers that will never be delivered.
 #[derive(Debug)]
 pub(super) struct PriorityQueue {
     /// The sequence number that the next accepted message will get.
@@ -81,9 +83,11 @@ impl PriorityQueue {
         self.buffer.is_empty() && self.pending_read.is_none() && self.buffered_until == self.tail
     }
 
-    /// Clears the read-ahead buffer, so that reading starts again at sequence number `next_seq`.
-    /// Pass `None` if no connection is subscribed. Reading then starts at the next sequence number
-    /// to be assigned.
+    /// Clears the read-ahead buffer, so that reading from storage starts again at sequence number
+    /// `next_seq`.
+    ///
+    /// Pass `None` if no connection is subscribed. Reading then starts at the sequence number that
+    /// the next new message will get.
     pub(super) fn restart(&mut self, next_seq: Option<u64>) {
         self.buffer.clear();
         self.bytes = 0;
@@ -94,7 +98,8 @@ impl PriorityQueue {
     pub(super) fn on_enqueued(&mut self, message: Arc<Message>, limits: &DeliveryLimits) {
         let seq = message.seq;
         if seq < self.tail {
-            // Ignore the event, because a storage read has already returned this message.
+            // Ignore this notification about a new message, because a read from storage has already
+            // returned the message.
             return;
         }
         let is_contiguous = self.buffered_until == seq && self.pending_read.is_none();
@@ -142,7 +147,8 @@ impl PriorityQueue {
     pub(super) fn peek(&self, now_ms: u64) -> QueueHead<'_> {
         match self.buffer.front() {
             Some(Entry::Skip(gap)) => QueueHead::Skip(*gap),
-            // An expired message blocks the queue until an `Expire` command removes it.
+            // Do not push an expired message. Later messages of this priority wait until an
+            // `Expire` command removes it.
             Some(Entry::Message(message)) if message.expires_ms <= now_ms => QueueHead::Empty,
             Some(Entry::Message(message)) => QueueHead::Message(message),
             None if self.buffered_until >= self.tail => QueueHead::Empty,
@@ -157,7 +163,8 @@ impl PriorityQueue {
         self.remove_at(0);
     }
 
-    /// Records the start of a read and returns the first sequence number to read.
+    /// Records that a read from storage has started. Returns the sequence number of the first
+    /// message to read.
     pub(super) fn start_read(&mut self, read_id: u64) -> u64 {
         self.pending_read =
             Some(PendingRead { read_id, from: self.buffered_until, removed: Vec::new() });
@@ -168,12 +175,12 @@ impl PriorityQueue {
         self.pending_read.as_ref().is_some_and(|pending_read| pending_read.read_id == read_id)
     }
 
-    /// Adds the result of the pending read to the buffer.
+    /// Adds the result of the completed storage read to the read-ahead buffer.
     pub(super) fn on_read_completed(&mut self, page: QueuePage) {
         let Some(pending_read) = self.pending_read.take() else { return };
         assert_eq!(
             pending_read.from, page.from,
-            "the page should start at the requested sequence number"
+            "the result of a storage read should start at the requested sequence number"
         );
         let mut gaps = page.gaps.into_iter().peekable();
         for item in page.items {
@@ -186,8 +193,9 @@ impl PriorityQueue {
             self.push(Entry::Skip(gap));
         }
         self.buffered_until = page.end;
-        // The storage read may have returned new messages whose `Enqueued` events have not arrived
-        // yet. Advance `tail`, so that those events are ignored.
+        // The storage read may have returned new messages before their `Enqueued` events arrived.
+        // Advance `tail` past these messages, so that the late events are ignored and no message is
+        // added twice.
         self.tail = self.tail.max(page.end);
         for (seq, reason) in pending_read.removed {
             self.remove_buffered(seq, reason);

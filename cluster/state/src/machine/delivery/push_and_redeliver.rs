@@ -21,10 +21,10 @@ impl DeliveryState {
     /// Creates the delivery state of a mailbox. `counts` must have been read during the current
     /// leader's term.
     ///
-    /// A message is *offered* when it is pushed to the device or returned over REST. Messages
-    /// accepted before `offers_complete_since_ms` (a time on the shard's clock) may already have
-    /// been offered, for example by a previous leader. All later messages must be offered only
-    /// through the returned state.
+    /// `offers_complete_since_ms` is a time on the shard's clock. Messages that were accepted
+    /// before this time may already have been given to the device, for example by a previous
+    /// leader. All later messages must be given to the device only through the returned state,
+    /// whether they are pushed or returned over REST.
     pub fn new(
         limits: DeliveryLimits,
         counts: &MailboxCounts,
@@ -41,7 +41,8 @@ impl DeliveryState {
         }
     }
 
-    /// Handles an event at shard time `now_ms` and returns the actions to perform.
+    /// Handles a delivery event and returns the actions to perform. `now_ms` is the current time on
+    /// the shard's replicated clock.
     pub fn handle(&mut self, input: DeliveryInput, now_ms: u64) -> Vec<DeliveryOutput> {
         let mut outputs = Vec::new();
         match input {
@@ -89,10 +90,11 @@ impl DeliveryState {
     }
 
     /// Finds the priority and sequence number of each message that a REST client acknowledges.
+    /// Returns two lists.
     ///
     /// The first list holds the messages that are known to have been given to the client. The
-    /// second list holds the remaining items. Look up each remaining item with
-    /// `queries::find_by_id` or `queries::find_by_position`, and pass the result to
+    /// second list holds the remaining items. For each remaining item, first look up the message
+    /// with `queries::find_by_id` or `queries::find_by_position`. Then pass the result to
     /// [`DeliveryState::resolve_untracked_ack`].
     pub fn resolve_acks(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
         let mut positions = Vec::with_capacity(items.len());
@@ -118,12 +120,14 @@ impl DeliveryState {
         (positions, unknown)
     }
 
-    /// Decides whether a client may acknowledge a message that this leader has no record of giving
-    /// to it. If so, returns the message's priority and sequence number.
+    /// Handles an acknowledgement for a message that this leader has not recorded as delivered.
+    /// Returns the message's priority and sequence number if the acknowledgement is allowed, and
+    /// `None` otherwise.
     ///
-    /// The acknowledgement is allowed if an earlier leader may have given the message to the
-    /// client. It is also allowed for a retained message, which the client has already confirmed
-    /// with a WebSocket Pong.
+    /// The acknowledgement is allowed in two cases:
+    ///
+    /// - An earlier leader may have given the message to the client.
+    /// - The client has already confirmed the message with a WebSocket Pong.
     pub fn resolve_untracked_ack(&self, summary: &MessageSummary) -> Option<(Priority, u64)> {
         let is_older = summary.accepted_ms < self.offers_complete_since_ms;
         (is_older || summary.is_retained).then_some((summary.priority, summary.seq))
@@ -210,8 +214,9 @@ impl DeliveryState {
                 outputs.push(DeliveryOutput::Evicted(oldest));
             }
         }
-        // Set the active subscription to `None` first. This makes `select_active` restart the
-        // read-ahead buffers even if it selects the same subscription again.
+        // `select_active` resets the read-ahead buffers only if the active subscription changes.
+        // Set `active` to `None` first, so that the buffers are also reset when the same
+        // subscription is selected again.
         self.active = None;
         self.select_active();
     }
@@ -261,8 +266,9 @@ impl DeliveryState {
                 }
                 match queue.peek(now_ms) {
                     QueueHead::Empty => break,
-                    // A storage read for this priority is in progress and may return messages. Do
-                    // not push messages of lower priorities before it completes.
+                    // A storage read for this priority is still in progress and may return
+                    // messages. Those messages must be delivered first, so push no messages of
+                    // lower priorities until the read completes.
                     QueueHead::ReadPending => break 'queues,
                     QueueHead::NeedsRead => {
                         self.last_read_id += 1;
@@ -465,8 +471,9 @@ mod tests {
         let outputs =
             delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
-        // Report message 1 as written to the socket a second time, and also an unknown message.
-        // Neither report may free space in the flow control window.
+        // Send two invalid reports of messages written to the socket: a second report for message
+        // 1, and a report for an unknown message. These reports must not free space in the flow
+        // control window.
         let items = vec![(NORMAL, 1), (NORMAL, 9)];
         delivery.handle(DeliveryInput::Written { id: id(1), items }, 0);
         assert_eq!(delivery.outstanding(id(1)), Some((3, 2)));
@@ -509,15 +516,15 @@ mod tests {
             delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0),
             [push(2, &[(NORMAL, 2)])]
         );
-        // Only the newest connection receives messages. An older connection must not take over,
-        // even if it subscribes later.
+        // Only the most recently opened connection receives messages. A connection that was opened
+        // earlier must not replace it, even if that connection subscribes later.
         let resume = SubscriptionResume::default();
         let older =
             DeliveryInput::Subscribe { id: id(9), connected_ms: 0, window: LARGE_WINDOW, resume };
         delivery.handle(older, 0);
         assert_eq!(delivery.active(), Some(id(2)));
-        // When connection 2 unsubscribes, connection 1 receives messages again. It continues with
-        // message 2, because it already has message 1.
+        // After connection 2 unsubscribes, delivery must switch back to connection 1. Connection 1
+        // already has message 1, so delivery must continue with message 2.
         let read_id = expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
         let outputs =
             delivery.handle(read_completed(read_id, 2, 3, vec![item(NORMAL, 2)], vec![]), 0);
@@ -666,8 +673,8 @@ mod tests {
         delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
         let acked = |seq| DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, seq)] };
         assert_eq!(delivery.handle(acked(2), 0), []);
-        // Until the shard has removed a message, each repeated acknowledgement of it must cause a
-        // new `Acknowledge` proposal.
+        // Acknowledge the same message twice. As long as the shard has not removed the message,
+        // each acknowledgement must cause a new `Acknowledge` proposal.
         for _ in 0..2 {
             let outputs = delivery.handle(acked(1), 0);
             assert_eq!(
@@ -731,8 +738,9 @@ mod tests {
         Arc::make_mut(&mut copy).message_id = item(NORMAL, 1).message_id.clone();
         delivery.record_offers(&[item(NORMAL, 1), copy.clone()]);
         for seq in [1, 2] {
-            // Simulate a REST read, which returns the second message with the same id again for as
-            // long as it is pending.
+            // Two messages have the same id. Before each acknowledgement, simulate a REST read that
+            // returns the newer of the two again. The older message must still be acknowledged
+            // first.
             delivery.record_offers(std::slice::from_ref(&copy));
             assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, seq)]);
             delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Acknowledged), 0);

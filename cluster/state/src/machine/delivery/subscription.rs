@@ -16,7 +16,8 @@ enum UnackedState {
     Delivered,
 }
 
-/// One connection's subscription to a mailbox, with its window and unacknowledged messages.
+/// One connection's subscription to a mailbox. It tracks the connection's flow control window and
+/// its unacknowledged messages.
 #[derive(Debug)]
 pub(super) struct Subscription {
     /// Time at which the connection opened, in milliseconds since the Unix epoch.
@@ -72,8 +73,9 @@ impl Subscription {
         self.unacked.len() >= max_unacknowledged || self.in_flight >= self.window.messages
     }
 
-    /// Returns `true` if a message of size `bytes` fits in the window. An oversized message fits
-    /// when nothing else is in flight.
+    /// Returns `true` if a message of size `bytes` fits in the connection's flow control window. A
+    /// message that is larger than the whole window is allowed if no other message is waiting to be
+    /// written.
     pub(super) fn fits_window(&self, bytes: usize) -> bool {
         let after = self.in_flight_bytes + bytes as u64;
         self.in_flight == 0 || after <= u64::from(self.window.bytes)
@@ -96,8 +98,10 @@ impl Subscription {
         }
     }
 
-    /// Handles an acknowledgement from the device by marking the messages as written to the socket.
-    /// Returns only those `items` that were pushed to this connection and are still pending.
+    /// Handles an acknowledgement from the device. The acknowledged messages are marked as written
+    /// to the socket, because the device has received them.
+    ///
+    /// Returns those `items` that were pushed to this connection and are still pending.
     pub(super) fn on_acked(&mut self, items: &[(Priority, u64)]) -> Vec<(Priority, u64)> {
         self.on_written(items);
         items.iter().filter(|position| self.unacked.contains_key(*position)).copied().collect()
@@ -109,9 +113,12 @@ impl Subscription {
         }
     }
 
-    /// Stops waiting for the acknowledgement of messages that are no longer in the mailbox,
-    /// according to the storage read `page`. A connection can list such messages when it subscribes
-    /// again after a leader change.
+    /// Removes messages from this connection's list of unacknowledged messages if they are no
+    /// longer in the mailbox. `page` is the result of a storage read, and shows which messages
+    /// still exist.
+    ///
+    /// The list can contain deleted messages if the connection has subscribed again after a leader
+    /// change.
     pub(super) fn retain_pending(&mut self, priority: Priority, page: &QueuePage) {
         let range = (priority, page.from)..(priority, page.end);
         let stale: Vec<_> = self

@@ -1,9 +1,11 @@
 //! Device links, which copy incoming messages between the devices of one user.
 //!
-//! A link is a shared id stored in the rows of two devices. Messages for a linked device are copied
-//! to its peer's mailbox, through the outbox if the peer is in another shard. A copy is stored only
-//! if the peer's row has the same link id. Both devices must therefore consent to a link, and
-//! resetting either device breaks it.
+//! Two devices are linked if their rows store the same link id. A message for one device is then
+//! copied to the mailbox of the other device. If that mailbox is in another shard, the copy is sent
+//! through this shard's outbox.
+//!
+//! A copy is stored only if the receiving device still has the same link id. Both devices must
+//! therefore agree to a link, and resetting either device ends the link.
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -47,8 +49,8 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
             let mailbox = ctx.mailboxes.get_mut(ctx.rows, mailbox)?;
             mailbox.row.senders.get_or_insert_default().has_links = true;
         }
-        // Leave the mailbox's `has_links` flag set, even if this was the last link. The flag is
-        // cleared when the next message arrives.
+        // Do not clear the mailbox's `has_links` flag here, even if the device has no links left.
+        // The flag is cleared when the next message arrives in the mailbox.
         LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
     rows::write_device(ctx.rows, &command.mailbox(), &device);
@@ -221,7 +223,8 @@ mod tests {
         let copy_count = pending(&shard, 2).len();
         assert!(
             (1..=10).contains(&copy_count),
-            "copies should fill at most 25% of the mailbox, got {copy_count}"
+            "copies from a linked device should fill at most 25% of the mailbox, but \
+             {copy_count} copies were stored"
         );
     }
 
@@ -289,7 +292,8 @@ mod tests {
         shard.apply_one(Command::Acknowledge { mailbox: mailbox(to), items });
     }
 
-    /// Returns the number of referenced blobs, and the number released since the last call.
+    /// Returns two counts: the blobs that the shard still references, and the blobs that it has
+    /// released since the last call.
     fn blob_counts(shard: &mut TestShard) -> (usize, usize) {
         let referenced =
             blobs::list_blobs(&shard.merged_rows(), blobs::blob_id(0, 0), 9).unwrap().len();
@@ -312,7 +316,7 @@ mod tests {
             assert_eq!(
                 blob_counts(&mut shard),
                 (1, 0),
-                "the other pending message should keep the blob"
+                "the blob should be kept while the other copy of the message is pending"
             );
             acknowledge(&mut shard, 3 - first);
             assert_eq!(blob_counts(&mut shard), (0, 1));
@@ -329,7 +333,11 @@ mod tests {
         send(&mut shard, 1, "bob", "small");
         shard.apply_one(Command::Enqueue(with_blob(message(1, "bob", "m", "x"), 50, 500_000)));
         acknowledge(&mut shard, 1);
-        assert_eq!(blob_counts(&mut shard), (1, 0), "the copy in the outbox should keep the blob");
+        assert_eq!(
+            blob_counts(&mut shard),
+            (1, 0),
+            "the blob should be kept while a copy of the message waits in the outbox"
+        );
         let batch =
             entities::queries::outbox_batch(&shard.merged_rows(), remote_shard, 9, usize::MAX)
                 .unwrap();
@@ -354,7 +362,8 @@ mod tests {
         assert_eq!(
             receive(&batch.messages),
             (1, 1, (0, 0)),
-            "the copy should wait until its blob is uploaded"
+            "the copied message should not be stored until its blob is uploaded to the \
+             receiving shard"
         );
         let mut messages = batch.messages.clone();
         let RoutedMessage::LinkedCopy(linked_copy) = &mut messages[1] else { unreachable!() };

@@ -1,7 +1,7 @@
-//! Recovery codes, which let a user move a device to a new phone.
+//! Recovery codes, which let a user move a device id to a new phone.
 //!
-//! The codes ([`heliograph_cluster_api::RecoveryCodes`]) are stored in the device's row, so banning
-//! or releasing the device invalidates them.
+//! The codes ([`heliograph_cluster_api::RecoveryCodes`]) are stored in the device's row. They
+//! become invalid when an operator bans the device or reassigns its id.
 
 use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
@@ -240,8 +240,8 @@ mod tests {
             shard.apply_one(recover([2; 32], 66, 2)),
             Outcome::Recovered { key_ids: vec![1] }
         );
-        // The thief does not use the new API key for 10 days. An unused registration normally
-        // expires after a week, but here the owner's recovery code must stay valid.
+        // Let 10 days pass in which the thief does not use the new API key. An unused registration
+        // normally expires after a week. The owner's recovery code must stay valid anyway.
         shard.advance_to(10 * DAY);
         assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
         assert_eq!(
@@ -280,8 +280,12 @@ mod tests {
         shard
     }
 
-    /// Returns whether a device still has each of four settings: the `Listed` accept policy, the
-    /// first blocked sender, the second blocked sender, and push notifications.
+    /// Returns four flags for a device, in this order:
+    ///
+    /// - Its accept policy is `Listed`.
+    /// - The first test sender is blocked.
+    /// - The second test sender is blocked.
+    /// - Push notifications are enabled.
     fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
         let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
         let is_blocked = |sender| contacts::is_blocked(&rows, &mailbox, sender).unwrap();

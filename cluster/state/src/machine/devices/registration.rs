@@ -74,7 +74,8 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         Some(_) => return Ok(Outcome::DeviceTaken),
     };
     if device.ownership.is_unused() {
-        // Each registration restarts the 1-week expiry period of an unused device.
+        // A registration expires after a week if the device never uses an API key. Each new
+        // registration starts that week again.
         device.registered_ms = now_ms;
     }
     let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
@@ -172,8 +173,8 @@ fn reserve<R: RowsWrite + ?Sized>(
     }
 }
 
-/// Builds the device row for an id that an operator has reserved for a public key. The reservation
-/// does not expire.
+/// Builds the row for a device id that an operator has reserved for a public key. Such a
+/// reservation never expires.
 fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
     DeviceRow {
         device: device.clone(),
@@ -200,8 +201,9 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         return Ok(none_revoked);
     }
     if !is_banned {
-        // Lift the ban. If the device was registered before the ban, it must sign its next
-        // registration. Otherwise, its id becomes free again.
+        // Lift the ban. A device that was registered before the ban keeps its id, but must sign its
+        // next registration. If the id was not registered before the ban, it becomes available
+        // again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
             Some(existing) => {
                 rows::write_device(

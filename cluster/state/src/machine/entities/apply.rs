@@ -20,11 +20,12 @@ use crate::{
     model::ShardId,
 };
 
-/// Time for which an idempotency key is kept, in milliseconds of shard time. The `Idempotency-Key`
-/// API guarantees 1 day.
+/// Time for which an idempotency key is kept, in milliseconds on the shard's replicated clock. The
+/// value is 1 day, because the API guarantees that duration for the `Idempotency-Key` header.
 pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The outcome of an entity command, and the follow-up work that it leaves for the caller.
+/// The result of applying an entity command. It also lists the work that the caller must do next,
+/// such as storing messages in mailboxes.
 #[derive(Debug)]
 pub(crate) struct EntityApplyResult {
     pub(crate) outcome: EntityOutcome,
@@ -204,10 +205,11 @@ fn apply_increments(
     Ok(Some(counters))
 }
 
-/// Releases the blobs of deleted or replaced rows and acquires the new blobs.
+/// Updates an entity's references to blobs for one change. Releases the blobs of rows that are
+/// deleted or get another blob, and records the newly attached blobs.
 ///
-/// `blob_count` is the number of the entity's rows that reference a blob. Returns the updated
-/// count.
+/// `blob_count` is the number of the entity's rows that reference a blob before the change. Returns
+/// that number after the change.
 fn update_blob_refs(
     target: &mut (impl RowsWrite + ?Sized),
     blobs: &mut BlobTracker,
@@ -376,7 +378,7 @@ pub(crate) fn fire_skipped_timers(
             layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
         let layout::DueKind::Timer(entity) = kind else { continue };
         let timer: TimerRow = rows::read(target, key)?.ok_or(shard_rows::corruption(
-            "the index of due times lists a timer whose row does not exist",
+            "the index of timer deadlines refers to a timer that does not exist",
         ))?;
         if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
             outbox.push_inbox(target, &entity, entity.id.clone(), timer.body);
@@ -390,7 +392,7 @@ pub(crate) fn fire_skipped_timers(
     Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
-/// The result of [`process_due`].
+/// The result of [`process_due`], which fires timers and deletes expired idempotency keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueResult {
     /// Whether more timers or idempotency keys are due.
@@ -416,7 +418,8 @@ pub(crate) fn process_due(
 }
 
 impl Outbox {
-    /// Processes up to `limit` due timers and idempotency keys. Returns `true` if more are due.
+    /// Fires the timers that are due and deletes expired idempotency keys, up to `limit` in total.
+    /// Returns `true` if more of them remain to be processed.
     fn process_due(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -439,7 +442,7 @@ impl Outbox {
                 layout::DueKind::Timer(entity) => {
                     let timer: TimerRow =
                         rows::read(target, key)?.ok_or(shard_rows::corruption(
-                            "the index of due times lists a timer whose row does not exist",
+                            "the index of timer deadlines refers to a timer that does not exist",
                         ))?;
                     self.push_inbox(target, &entity, entity.id.clone(), timer.body);
                 }

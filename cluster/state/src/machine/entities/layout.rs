@@ -11,7 +11,8 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, Row
 use super::EntityAddress;
 use crate::model::{EntityKey, ShardId, Slot};
 
-/// Kind byte of entity rows within a slot. Lower values are used for mailbox rows.
+/// The byte in a storage key that marks the row as belonging to an entity. Lower values of this
+/// byte mark the rows of mailboxes.
 const ENTITY: u8 = 7;
 
 const HEAD: u8 = 0;
@@ -198,7 +199,7 @@ pub(super) fn parse_dead_letter_seq(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..)?.try_into().ok()?))
 }
 
-/// Returns the key of an outbox message for shard `to`.
+/// Returns the storage key of a message that waits in the outbox to be sent to shard `to`.
 pub(super) fn outbox(to: ShardId, seq: u64) -> Vec<u8> {
     shard_wide(OUTBOX, &[&to.0.to_be_bytes(), &seq.to_be_bytes()])
 }

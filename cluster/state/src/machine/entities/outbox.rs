@@ -85,8 +85,8 @@ impl Outbox {
         let mut row = previous;
         if row.epoch < epoch.number {
             // The sending shard has resumed from an older state, so it may have lost or reused
-            // sequence numbers. Move the last received number into the range that the sending shard
-            // still has. Otherwise, delivery could be blocked.
+            // sequence numbers. Clamp `last_seq` to the range of sequence numbers that the sending
+            // shard still has. Without this, the next expected message might never arrive.
             let confirmed_seq = first_seq.saturating_sub(1);
             let last_seq =
                 row.last_seq.clamp(confirmed_seq, epoch.previous_last_seq.max(confirmed_seq));
@@ -97,8 +97,9 @@ impl Outbox {
                 if let Some(uploaded) = message.blob()
                     && !blobs.can_acquire(target, time_ms, uploaded)?
                 {
-                    // The blob that holds this message's content cannot be accepted, so stop here.
-                    // The sending shard will upload the blob again and retry the message.
+                    // This shard cannot accept the blob that holds the message's content, so do not
+                    // receive this message or any later one. The sending shard will upload the blob
+                    // again and retry the message.
                     break;
                 }
                 self.deliver_local(target, message);
@@ -167,14 +168,15 @@ impl Outbox {
             target.delete(&key);
             self.counts.inbox_len -= 1;
             *self.counts.dead_letters_mut(reason) += 1;
-            // Later messages in the inbox can now be processed.
+            // The failing message has left the entity's inbox, so tell the leader to process the
+            // messages behind it.
             self.needs_dispatch = true;
         }
         Ok(EntityOutcome::Done)
     }
 
-    /// Retries or drops dead letters. A retried message keeps its sequence number, so it is
-    /// processed before newer messages.
+    /// Retries or drops messages in the dead-letter queue. A retried message returns to its inbox
+    /// with its original sequence number, so it is processed before newer messages.
     pub(super) fn resolve_dead_letters(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -236,8 +238,7 @@ impl RoutedMessage {
         }
     }
 
-    /// Returns `true` if the content of this message does not exceed the maximum size of a stored
-    /// row.
+    /// Returns `true` if this message's content is small enough to be stored in one row.
     pub(super) fn is_storable(&self) -> bool {
         match self {
             Self::Entity { body, .. } => body.len() <= MAX_ROW_BYTES,

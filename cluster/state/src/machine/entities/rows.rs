@@ -28,7 +28,8 @@ pub(super) struct CountsRow {
     pub(super) epoch: u64,
     /// Number of messages waiting to be sent to other shards.
     pub(super) outbox_len: u64,
-    /// Number of dead letters, as `[rejected, faulty]`.
+    /// Number of dead-lettered messages, by cause. The first count is for messages that their
+    /// handler rejected. The second count is for messages that failed because of a bug.
     pub(super) dead_letters: [u64; 2],
 }
 
@@ -69,8 +70,9 @@ pub(super) struct TimerRow {
     pub(super) body: Bytes,
     /// The time on the shard's clock at which the timer was set.
     ///
-    /// It is stored only if the timer was set while the shard was still handling a forward jump of
-    /// the wall clock. It prevents that jump from firing the timer.
+    /// This field is stored only for a timer that was set while the shard was handling a forward
+    /// jump of the wall clock. It shows that the timer is newer than the jump, so the jump must not
+    /// fire the timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) set_ms: Option<u64>,
 }
@@ -88,7 +90,8 @@ pub(super) struct IdempotencyRow {
 pub(super) struct InboxRow {
     pub(super) from: EntityId,
     pub(super) body: Bytes,
-    /// Number of failed attempts before an operator last retried the message.
+    /// Number of failed attempts to process this message, counted up to the last time that an
+    /// operator retried it from the dead-letter queue.
     pub(super) attempts: u32,
 }
 
@@ -110,11 +113,11 @@ pub(super) struct DeadLetterRow {
 pub(super) struct SendCursorRow {
     /// The last sequence number assigned to a message for the destination.
     pub(super) last_seq: u64,
-    /// The generation (epoch) of this shard's sequence numbers at the time when this row was last
-    /// updated.
+    /// The shard's epoch when this row was last updated. The epoch is a counter that increases each
+    /// time the shard resumes from an older state, such as a backup.
     epoch: u64,
-    /// The last sequence number that was assigned for the destination shard before the current
-    /// generation (epoch) of numbers began.
+    /// The last sequence number that was assigned to a message for the destination shard in the
+    /// previous epoch. A new epoch starts each time this shard resumes from an older state.
     previous_last_seq: u64,
     /// Number of outbox messages for the destination that reference a blob.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -143,8 +146,8 @@ impl SendCursorRow {
 pub(super) struct ReceiveCursorRow {
     /// The last sequence number received from the sending shard.
     pub(super) last_seq: u64,
-    /// The latest generation of sequence numbers that was seen from the sending shard. It increases
-    /// when that shard resumes from an older state.
+    /// The highest epoch that the sending shard has reported. The epoch is a counter that increases
+    /// each time the sending shard resumes from an older state, such as a backup.
     pub(super) epoch: u64,
 }
 

@@ -119,8 +119,8 @@ fn change_is_idempotent_and_checks_read_version() {
     let retry = EntityChange { read_version: Some(version), ..stale };
     assert_eq!(apply_change(&mut shard, retry), CommitOutcome::Applied);
     assert!(view(&shard, "x").0 > version);
-    // A change whose `response` is `None` only asks for a check. It must write nothing, but still
-    // report version conflicts and duplicate requests.
+    // If the `response` of a change is `None`, the shard only validates the change. The shard must
+    // write nothing, but must still report version conflicts and duplicate requests.
     let probe =
         |number, read_version| EntityChange { response: None, read_version, ..change("x", number) };
     assert_eq!(apply_change(&mut shard, probe(3, Some(version))), CommitOutcome::Conflict);
@@ -162,8 +162,9 @@ fn out_of_bounds_increment_stays_rejected_on_retry() {
     assert_eq!(view(&shard, "x").1, [("n".into(), encode(&8_i64))]);
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::OutOfBounds);
     assert_eq!(apply_change(&mut shard, add(3, -4)), CommitOutcome::Applied);
-    // Request 2 would now keep the counter within bounds. It must still not be applied, because its
-    // earlier rejection is stored under its idempotency key.
+    // Repeat request 2, which was rejected above. Its increment would now fit within the counter's
+    // bounds. It must still not be applied, because the earlier rejection is stored under its
+    // idempotency key.
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::Duplicate(None));
     let text = EntityChange { rows: vec![put("n", "text")], ..add(4, 1) };
     assert_eq!(
@@ -251,8 +252,9 @@ fn restored_shard_resumes_delivery_in_new_epoch() {
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(drain_inbox(&mut destination, "y"), ["a", "lost", "as well", "b"]);
-    // Simulate a destination shard that has lost its state. It must skip the messages that the
-    // sending shard has already deleted from its outbox, and receive the rest.
+    // Simulate a destination shard that has lost its state. The sending shard has already deleted
+    // the first message from its outbox. The destination must skip that message and receive the
+    // remaining one.
     let mut empty_destination = TestShard::new(ShardConfig::default());
     apply(&mut source, EntityCommand::TruncateOutbox { to, last_seq: 1 });
     assert_eq!(send(&source, &mut empty_destination), EntityOutcome::Received { last_seq: 2 });

@@ -30,11 +30,17 @@ const MAILBOX_ROW_BYTES: usize = 40;
 /// The cache is cleared above this limit. It is also cleared at each checkpoint, so that an idle
 /// shard releases the memory.
 const MAX_CACHED_MAILBOXES: usize = 16_384;
-/// Number of dirty mailbox rows above which they are written after the current batch. Writing 4,096
-/// rows takes about 3 ms, which bounds the delay before a checkpoint.
+/// Maximum number of changed mailbox rows that stay only in the cache. Above this limit, the rows
+/// are written after the current batch of commands.
+///
+/// Writing 4,096 rows takes about 3 ms, so the remaining rows delay a checkpoint by at most about
+/// that time.
 const MAX_DIRTY_MAILBOXES: usize = 4_096;
-/// Size of unflushed messages, in bytes, above which they are written after the current batch. At
-/// full load, a shard has a few hundred messages awaiting acknowledgement.
+/// Maximum total size in bytes of the messages that are held only in the cache. Above this limit,
+/// the messages are written as rows after the current batch of commands.
+///
+/// For comparison, a shard at full load has a few hundred messages that wait for an
+/// acknowledgement.
 const MAX_UNFLUSHED_BYTES: usize = 1024 * 1024;
 
 /// A cached mailbox row and the mailbox's unflushed messages.
@@ -50,14 +56,16 @@ pub(crate) struct CachedMailbox {
 #[derive(Debug, Default)]
 pub(crate) struct MailboxCache {
     entries: MailboxMap<CachedMailbox>,
-    /// Mailboxes that may have unwritten changes, in order of first access.
+    /// The mailboxes that may have changes that are not yet written as rows, in the order in which
+    /// they were first accessed.
     dirty: Vec<MailboxKey>,
     /// Total size of the messages not yet written as rows, in bytes.
     unflushed_bytes: usize,
 }
 
 impl MailboxCache {
-    /// Returns the cached mailbox, loading it if needed, and marks it as dirty.
+    /// Returns a mailbox from the cache so that it can be changed. Loads the mailbox from storage
+    /// if needed, and marks it to be written at the next flush.
     pub(crate) fn get_mut(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -83,7 +91,8 @@ impl MailboxCache {
         self.unflushed_bytes
     }
 
-    /// Returns the earliest expiry time of any unflushed message.
+    /// Returns the earliest expiry time among the cached messages that have not been written as
+    /// rows yet.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let unflushed = self.dirty.iter().map(|mailbox| &self.entries[mailbox].unflushed);
         unflushed.filter_map(UnflushedMessages::next_expiry).min()
@@ -167,14 +176,14 @@ impl MailboxCache {
             _ => read_gaps(target, mailbox, priority)?,
         };
         row.add(seq, reason, max_gaps);
-        queue.gaps =
-            u32::try_from(row.ranges.len()).expect("the number of ranges is limited by max_gaps");
+        queue.gaps = u32::try_from(row.ranges.len())
+            .expect("`max_gaps` limits the number of skipped ranges, so the number fits in a u32");
         target.put(&key, rows::encode(&row, 4 + row.ranges.len() * 20));
         Ok(())
     }
 
-    /// Deletes the skipped ranges up to `seq`. A recipient that acknowledged `seq` has already been
-    /// notified of them.
+    /// Deletes the records of expired or canceled messages up to sequence number `seq`. The
+    /// recipient has acknowledged `seq`, so it has already been told about those messages.
     pub(crate) fn prune_gaps(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -187,8 +196,8 @@ impl MailboxCache {
         }
         let mut row = read_gaps(target, mailbox, priority)?;
         row.prune_through(seq);
-        let remaining =
-            u32::try_from(row.ranges.len()).expect("the number of ranges is limited by max_gaps");
+        let remaining = u32::try_from(row.ranges.len())
+            .expect("`max_gaps` limits the number of skipped ranges, so the number fits in a u32");
         if remaining == queue.gaps {
             return Ok(());
         }
@@ -202,7 +211,8 @@ impl MailboxCache {
         Ok(())
     }
 
-    /// Returns the unwritten value for `key`, if the cache has one.
+    /// Returns the value of the row at `key` if the cache holds that row and has not written it to
+    /// storage yet.
     pub(crate) fn get_unflushed(&self, key: &[u8]) -> Option<Bytes> {
         let (mailbox, row) = layout::parse_mailbox_row(key)?;
         let cached = self.entries.get(&mailbox)?;
@@ -239,8 +249,9 @@ impl MailboxCache {
         })
     }
 
-    /// Returns the message, expiry index and id index rows of all unflushed messages, in no
-    /// particular order.
+    /// Returns the rows that a flush would write for the cached messages, in no particular order.
+    /// Each message has three rows: the message itself, its entry in the index of expiry times, and
+    /// its entry in the index of message ids.
     pub(crate) fn all_unflushed_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.dirty.iter().flat_map(|mailbox| self.entries[mailbox].unflushed.rows(mailbox))
     }
@@ -256,8 +267,8 @@ impl MailboxCache {
         cached.into_iter().flat_map(move |cached| cached.unflushed.message_rows(mailbox, from, to))
     }
 
-    /// Returns one mailbox's unflushed id index rows with `from <= key < to`, in no particular
-    /// order.
+    /// Returns one mailbox's entries in the index of message ids, for the messages that are only in
+    /// the cache. The entries have `from <= key < to`, and are in no particular order.
     pub(crate) fn unflushed_id_index_rows(
         &self,
         mailbox: &MailboxKey,
@@ -268,7 +279,8 @@ impl MailboxCache {
         cached.into_iter().flat_map(move |cached| cached.unflushed.id_index_rows(mailbox, from, to))
     }
 
-    /// Writes back or clears cached data that exceeds the cache's limits. Called after each batch.
+    /// Keeps the mailbox cache within its size limits, by writing cached changes as rows and
+    /// clearing the cache if needed. Called after each batch of commands.
     pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         let is_full = self.entries.len() > MAX_CACHED_MAILBOXES;
         if is_full || self.dirty.len() > MAX_DIRTY_MAILBOXES {
@@ -300,7 +312,8 @@ impl MailboxCache {
 }
 
 impl CachedMailbox {
-    /// Returns the encoded row if it needs to be written. A mailbox that was never used has no row.
+    /// Returns the encoded mailbox row if it has changed and must be written. Returns `None` for a
+    /// mailbox that was never used, because such a mailbox needs no row.
     fn dirty_row(&self) -> Option<Bytes> {
         let has_row = self.is_dirty && !self.row.is_empty();
         has_row.then(|| rows::encode(&self.row, MAILBOX_ROW_BYTES))
@@ -313,8 +326,8 @@ pub(crate) struct RemovedMessage {
     /// A keyed hash of the message's recipient and message id, which identifies the message in the
     /// deduplication table.
     pub(crate) fingerprint: u128,
-    /// The message's location in the deduplication table. Known only if the message was never
-    /// flushed.
+    /// The location of the message's entry in the deduplication table. It is `None` if the message
+    /// had already been written from the cache to storage.
     pub(crate) dedup_location: Option<u64>,
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
@@ -380,8 +393,8 @@ mod tests {
         let mut rows = MemoryRows::default();
         let mut cache = MailboxCache::default();
         enqueue(&mut cache, &rows, 1);
-        // Load a second mailbox into the cache without adding a message. No row may be written for
-        // that mailbox.
+        // Load a second mailbox into the cache, but add no message to it. A flush must not write a
+        // row for this unused mailbox.
         cache.get_mut(&rows, &key(2)).unwrap();
         let dirty_rows: Vec<_> = cache.dirty_mailbox_rows(b"", &[0xff]).collect();
         let row_key = layout::mailbox(&key(1));

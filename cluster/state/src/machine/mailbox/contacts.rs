@@ -113,10 +113,11 @@ pub(crate) fn change(
     Ok(Outcome::ContactsChanged)
 }
 
-/// Resets a mailbox's accept policy, contacts and push setting when its device id gets a new owner.
+/// Resets a mailbox's accept policy, contacts and push notification setting when its device id gets
+/// a new owner.
 ///
-/// The new owner's client may not support these settings, and would otherwise receive only what the
-/// previous owner allowed.
+/// The new owner's client may be unable to change these settings. Without the reset, it would
+/// receive messages only from the senders that the previous owner allowed.
 pub(crate) fn clear_contacts(
     target: &mut (impl RowsWrite + ?Sized),
     mailboxes: &mut MailboxCache,
@@ -193,7 +194,7 @@ mod tests {
         assert_eq!(mailbox.change(ContactsChange::AutoApprove(1)), Outcome::ContactsChanged);
         assert!(
             mailbox.rows.is_empty(),
-            "auto-approval should store no contact under the Everyone policy"
+            "automatic approval should store no contact if the mailbox accepts everyone"
         );
         mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
         for sender in 0..u64::from(MAX_CONTACTS) {
@@ -208,7 +209,7 @@ mod tests {
         assert_eq!(
             mailbox.change(blocked),
             Outcome::ContactsChanged,
-            "an existing contact should be changeable at the limit"
+            "an existing contact should be changeable even when the contact list is full"
         );
     }
 }

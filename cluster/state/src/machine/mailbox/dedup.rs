@@ -1,11 +1,12 @@
-//! Deduplication table for recently accepted message ids.
+//! The deduplication table, which remembers the ids of recently accepted messages.
 //!
-//! Entries are grouped into *buckets* in order of acceptance. A bucket covers a limited span of
-//! shard time and a limited number of entries. It is flushed as one row and evicted as a whole. A
-//! hash index finds entries by fingerprint.
+//! Entries are grouped into *buckets*, in the order in which their messages were accepted. Each
+//! bucket covers a limited time span and holds a limited number of entries. A bucket is stored as
+//! one row, and all its entries are removed together. A hash index finds an entry by its
+//! fingerprint, which is a hash of the recipient and the message id.
 //!
-//! The table depends only on the applied commands, so all replicas hold the same buckets regardless
-//! of when they flush or load.
+//! The table depends only on the applied commands. All replicas therefore hold the same buckets, no
+//! matter when they write or load the table.
 
 use std::collections::VecDeque;
 
@@ -21,15 +22,18 @@ use crate::{
     model::Priority,
 };
 
-/// The location of a deduplication entry is one integer: a bucket number, followed by this many low
-/// bits for the entry's offset within that bucket.
+/// Number of bits that hold an entry's offset within its bucket (group of deduplication entries).
+/// An entry's location is one integer: the low bits are this offset, and the high bits are the
+/// bucket's number.
 const OFFSET_BITS: u32 = 10;
-/// Maximum number of entries per bucket. An entry encodes to at most 56 bytes, so a bucket's row
-/// stays below 64 KiB.
+/// Maximum number of deduplication entries in one bucket, which is a group of entries that is
+/// stored as one row. An encoded entry takes at most 56 bytes, so the row stays below 64 KiB.
 const MAX_BUCKET_ENTRIES: usize = 1 << OFFSET_BITS;
-/// Minimum number of buckets per deduplication window, so that entries expire gradually.
+/// Minimum number of buckets (groups of entries) into which the deduplication window is divided.
+/// All entries in a bucket expire together, so using many buckets makes entries expire gradually.
 const BUCKETS_PER_WINDOW: u64 = 60;
-/// Number of buckets read per scan when loading the table (up to 1 MiB).
+/// Number of rows to read per scan when the deduplication table is loaded. Each row holds one
+/// bucket of entries, so a scan reads up to 1 MiB.
 const LOAD_PAGE_BUCKETS: usize = 16;
 
 /// The delivery status of a message in the deduplication table.
@@ -65,7 +69,10 @@ impl TryFrom<u8> for DedupStatus {
             1 => Ok(Self::Acknowledged),
             2 => Ok(Self::Expired),
             3 => Ok(Self::Cancelled),
-            _ => Err("deduplication status must be between 0 and 3"),
+            _ => {
+                Err("the code for a message's status in the deduplication table must be between 0 \
+                 and 3")
+            }
         }
     }
 }
@@ -95,11 +102,11 @@ impl From<RemovalReason> for DedupStatus {
 /// The deduplication record of one accepted message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupEntry {
-    /// The fingerprint of the recipient and message id.
+    /// A keyed hash of the message's recipient and message id.
     pub(crate) fingerprint: u128,
-    /// The fingerprint of the sender.
+    /// A keyed hash that identifies the message's sender.
     pub(crate) sender: u64,
-    /// The fingerprint of the message content.
+    /// A keyed hash of the message's content.
     pub(crate) content: u64,
     /// The sequence number assigned to the message.
     pub(crate) seq: u64,
@@ -110,15 +117,16 @@ pub(crate) struct DedupEntry {
     pub(crate) priority: Priority,
     /// Whether the message is still pending, or why it was removed.
     pub(crate) status: DedupStatus,
-    /// The send number of the latest attempt to send the message. See
+    /// The number that the message had in its connection's send order when it was last sent. See
     /// [`crate::machine::SendOrder`].
     send_number: u16,
 }
 
-/// An entry returned by a deduplication lookup, with its absolute acceptance time.
+/// An entry that was found in the deduplication table, together with the time at which its message
+/// was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DedupMatch {
-    /// The matching deduplication entry.
+    /// The entry that was found in the deduplication table.
     pub(crate) entry: DedupEntry,
     /// Shard time at which the message was accepted, in milliseconds since the Unix epoch.
     pub(crate) accepted_ms: u64,
@@ -154,7 +162,8 @@ pub(crate) struct DedupTable {
     /// number.
     next_bucket: u64,
     len: usize,
-    /// Entry locations, indexed by fingerprint.
+    /// A hash index that maps a message's fingerprint (a hash of its recipient and id) to the
+    /// location of its entry in `buckets`.
     index: HashTable<u64>,
 }
 
@@ -190,7 +199,8 @@ impl DedupTable {
         }
         if !dedup.buckets.is_empty() && dedup.next_bucket != next_bucket {
             return Err(rows::corruption(
-                "deduplication buckets do not match the stored bucket counter",
+                "the stored rows of the deduplication table do not match the table's stored \
+                 bucket counter",
             ));
         }
         Ok(dedup)
@@ -228,8 +238,8 @@ impl DedupTable {
         self.len
     }
 
-    /// Returns the entries with this fingerprint that are still within the deduplication window,
-    /// oldest first.
+    /// Returns the deduplication entries for a `fingerprint` (a hash of the recipient and message
+    /// id), oldest first. Entries that are older than the deduplication window are left out.
     pub(crate) fn lookup(&self, fingerprint: u128, now_ms: u64) -> Vec<DedupMatch> {
         let mut locations: Vec<u64> = self
             .index
@@ -286,9 +296,11 @@ impl DedupTable {
         location
     }
 
-    /// Updates a message's status, unless its entry was evicted.
+    /// Updates a message's status in the deduplication table. Does nothing if the message's entry
+    /// has already been removed.
     ///
-    /// Passing the entry's `location` avoids an index lookup, which usually misses the CPU caches.
+    /// Pass the entry's `location` if it is known. This avoids a lookup in the hash index, which is
+    /// slow because it usually misses the CPU caches.
     pub(crate) fn set_status(
         &mut self,
         (fingerprint, location): (u128, Option<u64>),
@@ -304,14 +316,15 @@ impl DedupTable {
         }
     }
 
-    /// Returns `true` if the message with this fingerprint and sender was last processed with
-    /// `send_number`, its number in the order of its connection.
+    /// Returns `true` if the given message had the number `send_number` within its connection when
+    /// it was last processed. The message is identified by `fingerprint` and `sender`.
     pub(crate) fn has_send_number(&self, fingerprint: u128, sender: u64, send_number: u16) -> bool {
         self.locate(fingerprint, |entry| entry.sender == sender && entry.send_number == send_number)
             .is_some()
     }
 
-    /// Updates the send number of a message that was sent again.
+    /// Records the new number that a message has within its connection, after the sender has sent
+    /// the message again.
     pub(crate) fn set_send_number(&mut self, fingerprint: u128, sender: u64, send_number: u16) {
         let location = self.locate(fingerprint, |entry| entry.sender == sender);
         if let Some(location) = location {
@@ -319,7 +332,8 @@ impl DedupTable {
         }
     }
 
-    /// Evicts buckets whose entries are all older than the deduplication window.
+    /// Removes old entries from the deduplication table. A bucket (group of entries) is removed
+    /// once all of its entries are older than the deduplication window.
     pub(crate) fn expire(&mut self, now_ms: u64, target: &mut (impl RowsWrite + ?Sized)) {
         while let Some(bucket) = self.buckets.front()
             && bucket.last_ms().saturating_add(self.window_ms) <= now_ms
@@ -407,8 +421,8 @@ pub(crate) struct NewDedupEntry {
     pub(crate) send_number: u16,
 }
 
-/// Truncates a fingerprint for use in the hash index. Fingerprints are already keyed hashes, so no
-/// further hashing is needed.
+/// Returns the lower 64 bits of a message's fingerprint, for use in the hash index. A fingerprint
+/// is already a keyed hash, so it does not need to be hashed again.
 fn hash(fingerprint: u128) -> u64 {
     fingerprint as u64
 }

@@ -31,18 +31,19 @@ impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
             .map_or_else(|| self.flushed.get(key), |value| Ok(Some(value)))
     }
 
-    /// Scans a key range. A range that spans several mailboxes may iterate over all unflushed data,
-    /// so use such ranges only for full scans.
+    /// Returns the rows in a key range, including cached rows that are not written yet. If the
+    /// range covers several mailboxes, the call may iterate over the whole cache. Use such ranges
+    /// only to scan the whole shard.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let mut rows = self.flushed.scan(from, to, limit)?;
         match layout::classify_range(from, to) {
             MailboxRangeKind::None => Ok(rows),
             MailboxRangeKind::MessagesOf(mailbox) => {
-                // A message is either in the cache or in the stored rows, never in both. Combining
-                // the two lists therefore creates no duplicates.
+                // Append the cached messages to the stored ones. This creates no duplicates,
+                // because a message is never both in the cache and in the stored rows.
                 rows.extend(self.mailboxes.unflushed_message_rows(&mailbox, from, to).take(limit));
-                // The stored rows and the cached rows are each sorted already. Rust's stable sort
-                // merges two such runs quickly.
+                // Use Rust's stable sort, because it is fast for two lists that are each already
+                // sorted, like the stored rows and the cached rows here.
                 rows.sort_by(|a, b| a.0.cmp(&b.0));
                 rows.truncate(limit);
                 Ok(rows)

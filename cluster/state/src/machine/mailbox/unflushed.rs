@@ -18,9 +18,9 @@ pub(crate) struct UnflushedMessage {
     pub(crate) priority: Priority,
     pub(crate) seq: u64,
     pub(crate) expires_ms: u64,
-    /// The fingerprint of the recipient and message id.
+    /// A keyed hash of the message's recipient and message id.
     pub(crate) fingerprint: u128,
-    /// The encoded value of the message's future row.
+    /// The encoded message, in the form in which it will later be written as a row.
     pub(crate) value: Bytes,
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
@@ -41,12 +41,12 @@ impl UnflushedMessage {
         layout::message(mailbox, self.priority, self.seq)
     }
 
-    /// Returns the message's key in the expiry index.
+    /// Returns the message's storage key in the index that lists messages by expiry time.
     fn expiry_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
         layout::expiry(self.expires_ms, mailbox, self.priority, self.seq)
     }
 
-    /// Returns the message's key in the id index.
+    /// Returns the message's storage key in the index that finds messages by their id.
     fn id_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
         layout::id_index(mailbox, self.fingerprint, (self.priority, self.seq))
     }
@@ -57,7 +57,8 @@ impl UnflushedMessage {
 pub(crate) struct UnflushedMessages(VecDeque<UnflushedMessage>);
 
 impl UnflushedMessages {
-    /// Inserts a message. Panics if a message with the same position already exists.
+    /// Inserts a message. Panics if there is already a message with the same priority and sequence
+    /// number.
     pub(crate) fn insert(&mut self, message: UnflushedMessage) {
         match self.find((message.priority, message.seq)) {
             Err(index) => self.0.insert(index, message),
@@ -65,7 +66,7 @@ impl UnflushedMessages {
         }
     }
 
-    /// Removes and returns the message at `position`.
+    /// Removes and returns the message with the given priority and sequence number.
     pub(crate) fn remove(&mut self, position: (Priority, u64)) -> Option<UnflushedMessage> {
         self.find(position).ok().and_then(|index| self.0.remove(index))
     }
@@ -103,8 +104,8 @@ impl UnflushedMessages {
         in_range.map(|(key, value)| (Bytes::copy_from_slice(&key), value.clone()))
     }
 
-    /// Returns one mailbox's unflushed id index rows with `from <= key < to`, in no particular
-    /// order.
+    /// Returns the entries that these cached messages will have in the index of message ids. The
+    /// entries have `from <= key < to`, and are in no particular order.
     pub(crate) fn id_index_rows(
         &self,
         mailbox: &MailboxKey,
@@ -116,8 +117,9 @@ impl UnflushedMessages {
         in_range.map(|key| (Bytes::copy_from_slice(&key), KEY_ONLY))
     }
 
-    /// Returns the message, expiry index and id index rows of all unflushed messages, in no
-    /// particular order.
+    /// Returns the rows that a flush would write for these cached messages, in no particular order.
+    /// Each message has three rows: the message itself, its entry in the index of expiry times, and
+    /// its entry in the index of message ids.
     pub(crate) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.0.iter().flat_map(|message| {
             let key = Bytes::copy_from_slice(&message.key(mailbox));
@@ -127,7 +129,8 @@ impl UnflushedMessages {
         })
     }
 
-    /// Returns the earliest expiry time of any unflushed message.
+    /// Returns the earliest expiry time among the cached messages that have not been written as
+    /// rows yet.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         self.0.iter().map(|message| message.expires_ms).min()
     }

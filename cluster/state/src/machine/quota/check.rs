@@ -31,11 +31,12 @@ pub struct QuotaQuery {
 }
 
 impl QuotaQuery {
-    /// Checks whether the recipient's mailbox would accept the data. If so, returns the longest
-    /// time in milliseconds for which the data may be stored. Otherwise, returns the outcome that
-    /// explains the rejection.
+    /// Checks whether the recipient's mailbox would accept the data. On success, returns the
+    /// longest time for which the data may be stored, in milliseconds. Otherwise, returns the
+    /// reason for the rejection.
     ///
-    /// `has_unregistered_shares` is `true` if the feature `UnregisteredShares` is enabled.
+    /// Set `has_unregistered_shares` if the feature `UnregisteredShares` is enabled. Each sender
+    /// may then fill only a part of an unregistered device's mailbox.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
@@ -52,9 +53,9 @@ impl QuotaQuery {
             return Ok(Err(Outcome::SenderNotAccepted));
         }
         let quotas = ShardQuotas::read(rows, config)?;
-        // If the recipient is registered, its mailbox only needs room for the message that tells it
-        // about the data. If the recipient is unregistered, the size of the data itself must fit in
-        // the mailbox quota.
+        // The data, such as a file, is stored outside the mailbox. A registered recipient therefore
+        // only needs room in its mailbox for the message that announces the data. For an
+        // unregistered recipient, the size of the data itself must fit in the mailbox quota.
         let quota = match rows::read_device(rows, &self.mailbox)? {
             Some(_) => {
                 let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
@@ -97,7 +98,7 @@ mod tests {
         assert_eq!(
             evaluate(&shard, 1 << 20),
             Ok(DAY_MS),
-            "an unregistered id should allow 1 MiB for 1 day"
+            "an unregistered device id should accept 1 MiB of data and keep it for 1 day"
         );
         assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
         for number in 0..32 {

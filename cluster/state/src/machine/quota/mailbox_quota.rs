@@ -1,4 +1,5 @@
-//! The effective quota of a single mailbox, and the admission check for new messages.
+//! Determines which quota applies to a mailbox, and checks whether a new message fits in that
+//! quota.
 
 use crate::machine::{
     MessageOrigin, SenderShares, ShardConfig, ShardQuotas, mailbox::contacts::SenderAccess,
@@ -32,7 +33,8 @@ impl MailboxQuota {
         }
     }
 
-    /// Replaces the message and byte limits with a per-mailbox override, if there is one.
+    /// Applies a mailbox's own limits on the number and size of messages, which replace the default
+    /// limits. Changes nothing if `quota_override` is `None`.
     pub(crate) fn with_override(self, quota_override: Option<(u32, u64)>) -> Self {
         quota_override.map_or(self, |(max_messages, max_bytes)| Self {
             max_messages,
@@ -84,9 +86,9 @@ impl MailboxQuota {
         has_capacity.then(|| senders.add(sender, origin, bytes))
     }
 
-    /// Returns the mailbox quota for senders that the owner has not approved. It is 90% of the full
-    /// quota, because 10% is reserved for approved senders. If a single sender may fill the whole
-    /// mailbox, nothing is reserved.
+    /// Returns the mailbox quota for senders that the mailbox's owner has not approved. They may
+    /// use only 90% of the full quota, because 10% is reserved for approved senders. Nothing is
+    /// reserved if the settings let a single sender fill the whole mailbox.
     fn for_unapproved_senders(self) -> Self {
         match self.shares.sender_percent {
             100.. => self,

@@ -1,9 +1,10 @@
-//! Tracks the number and size of each sender's pending messages across all mailboxes of a shard.
+//! Tracks each sender's usage: the number and size of its pending messages across all mailboxes of
+//! a shard.
 //!
-//! This usage is updated whenever a message is stored or removed, but the state machine does not
-//! enforce a limit on it. Instead, shard leaders tell each other about the *heavy* senders, whose
-//! usage has reached a threshold. A leader rejects a message before proposing it if the sender is
-//! over its quota.
+//! The usage is updated whenever a message is stored or removed. The state machine does not enforce
+//! a limit on it. Instead, shard leaders tell each other about the senders whose usage has reached
+//! a threshold (*heavy* senders). If a sender is over its quota, the leader rejects the sender's
+//! message without proposing it to Raft.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -12,15 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::rows::{self, layout, senders::SenderCharge};
 
-/// Number or size of pending messages at which a shard reports a sender's usage to the leaders of
-/// other shards. Such a sender is called *heavy*. With 16 shards, about 10% of a sender's quota can
-/// stay below this threshold and go unreported.
+/// The usage at which a sender counts as *heavy*. A sender is heavy if either the number or the
+/// size of its pending messages reaches this threshold. A shard reports only heavy senders to the
+/// leaders of other shards.
+///
+/// With 16 shards, a sender can therefore use about 10% of its quota without being reported.
 const HEAVY_THRESHOLD: UsageTotals = UsageTotals { messages: 32, bytes: 256 * 1024 };
 /// Maximum number of senders whose usage is cached between checkpoints (about 2 MB). Above this
 /// limit, the cache is flushed. Senders with high usage are always cached and do not count toward
 /// the limit.
 const MAX_CACHED_SENDERS: usize = 16_384;
-/// Number of rows read per scan when loading heavy senders.
+/// Number of rows to read per scan when loading the usage of senders that have reached
+/// `HEAVY_THRESHOLD`.
 const PAGE_ROWS: usize = 1_024;
 /// Approximate encoded size of a usage row, in bytes.
 const ROW_BYTES: usize = 16;
@@ -52,7 +56,7 @@ impl UsageTotals {
 #[derive(Clone, Copy, Debug)]
 struct CachedUsage {
     current: UsageTotals,
-    /// The usage that is currently stored in the sender's row.
+    /// The sender's usage as it was last written to storage.
     flushed: UsageTotals,
 }
 
@@ -62,9 +66,11 @@ pub(crate) struct ShardSenderUsage {
     cached: BTreeMap<u64, CachedUsage>,
     /// Number of senders loaded into the cache since the last flush.
     loaded_since_flush: usize,
-    /// Total bytes stored for senders that were registered less than a day before they sent. The
-    /// first element is the current value, and the second is the value that was last written to the
-    /// rows.
+    /// Total bytes stored for new devices. A sender counts as new if it sent the data within a day
+    /// of registering.
+    ///
+    /// The first element is the current total. The second element is the total that was last
+    /// written to storage.
     new_device_bytes: [u64; 2],
 }
 
@@ -121,8 +127,8 @@ impl ShardSenderUsage {
         Ok(())
     }
 
-    /// Subtracts a removed message from its sender's usage. Usage saturates at 0, because older
-    /// messages may never have been counted.
+    /// Subtracts a removed message from its sender's usage. An older message may never have been
+    /// added to the usage, so the result is not allowed to drop below 0.
     pub(crate) fn remove(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -136,7 +142,8 @@ impl ShardSenderUsage {
         Ok(())
     }
 
-    /// Adjusts the total for new devices by `delta` bytes stored outside mailboxes, such as files.
+    /// Adds `delta` to the total bytes stored for new devices (registered less than a day ago).
+    /// This is used for data that is stored outside mailboxes, such as files.
     pub(crate) fn adjust_new_device_bytes(&mut self, delta: i64) {
         self.new_device_bytes[0] = self.new_device_bytes[0].saturating_add_signed(delta);
     }
@@ -149,8 +156,8 @@ impl ShardSenderUsage {
     ) -> Result<UsageTotals, storage::Error> {
         match self.cached.get(&sender) {
             Some(cached) => Ok(cached.current),
-            // Senders with high usage have separate rows, but are always cached. This sender is not
-            // cached, so only the row for normal usage needs to be read.
+            // Read only the row for normal usage. Senders with high usage have a different row, but
+            // those senders are always in the cache, and this sender is not.
             None => {
                 let row = source.get(&layout::sender_usage(sender, false))?;
                 row.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
@@ -165,13 +172,14 @@ impl ShardSenderUsage {
         heavy_senders.map(|(sender, cached)| (*sender, cached.current)).collect()
     }
 
-    /// Returns the total bytes stored for senders that were new devices (registered less than a day
-    /// earlier) when they sent.
+    /// Returns the total bytes stored for new devices. A sender counts as new if it sent the data
+    /// within a day of registering.
     pub(crate) fn new_device_bytes(&self) -> u64 {
         self.new_device_bytes[0]
     }
 
-    /// Flushes the cache if it exceeds its size limit. Called after each batch.
+    /// Writes the cached usage of senders to storage if the cache has grown beyond its limit.
+    /// Called after each batch of commands.
     pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         if self.loaded_since_flush > MAX_CACHED_SENDERS {
             self.flush(target);

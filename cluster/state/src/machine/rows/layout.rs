@@ -25,8 +25,8 @@ const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
 const CLOCK: u8 = 3;
 const SEQ_FLOOR: u8 = 4;
-// Among the rows that belong to the whole shard, the kind bytes 5 to 11 are already used in
-// `entities/layout.rs`.
+// The values 5 to 11 are skipped here, because `entities/layout.rs` uses them for other kinds of
+// rows that belong to the whole shard.
 const BLOB: u8 = 12;
 const BLOB_TOMBSTONE: u8 = 13;
 const QUOTAS: u8 = 16;
@@ -90,7 +90,8 @@ pub(crate) fn mailbox(mailbox: &MailboxKey) -> [u8; 19] {
 pub(crate) enum MailboxRowKind {
     Mailbox,
     Message((Priority, u64)),
-    /// A message's expiry index entry, with the expiry time.
+    /// A message's entry in the index that lists messages by expiry time. The fields are the
+    /// message's priority and sequence number, and its expiry time.
     Expiry((Priority, u64), u64),
     /// A message's entry in the index that finds messages by id. The fields are the message's
     /// priority and sequence number, and the hash under which it is indexed.
@@ -119,8 +120,8 @@ pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKin
     }
 }
 
-/// Describes which kinds of rows from the mailbox cache can lie in a range of storage keys. A scan
-/// of that range must include those cached rows.
+/// Describes which kinds of cached mailbox rows a range of storage keys can contain. A scan of the
+/// range must merge those cached rows with the stored rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MailboxRangeKind {
     None,
@@ -146,18 +147,20 @@ pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
     match head[2] {
         _ if head != end || is_shard_wide => MailboxRangeKind::Any,
         MAILBOX => MailboxRangeKind::Mailboxes,
-        MESSAGE | ID_INDEX => match from.get(3..19) {
-            Some(mailbox) if to.get(3..19) == Some(mailbox) => {
-                let mailbox = MailboxKey(mailbox.try_into().expect("the slice is 16 bytes long"));
-                let is_message = head[2] == MESSAGE;
-                if is_message {
-                    MailboxRangeKind::MessagesOf(mailbox)
-                } else {
-                    MailboxRangeKind::IdsOf(mailbox)
+        MESSAGE | ID_INDEX => {
+            match from.get(3..19) {
+                Some(mailbox) if to.get(3..19) == Some(mailbox) => {
+                    let mailbox = MailboxKey(mailbox.try_into().expect("the bytes taken from the storage key have the length of a mailbox key (16)"));
+                    let is_message = head[2] == MESSAGE;
+                    if is_message {
+                        MailboxRangeKind::MessagesOf(mailbox)
+                    } else {
+                        MailboxRangeKind::IdsOf(mailbox)
+                    }
                 }
+                _ => MailboxRangeKind::Any,
             }
-            _ => MailboxRangeKind::Any,
-        },
+        }
         _ => MailboxRangeKind::None,
     }
 }
@@ -216,7 +219,8 @@ pub(crate) fn id_hash(fingerprint: u128) -> u64 {
     fingerprint as u64
 }
 
-/// Returns the key range of the id index entries for a fingerprint.
+/// Returns the range of storage keys for one message id in a mailbox's index of message ids. The id
+/// is specified by `fingerprint`, which is a hash of the recipient and the id.
 pub(crate) fn id_index_range(mailbox: &MailboxKey, fingerprint: u128) -> ([u8; 36], [u8; 37]) {
     let first = id_index(mailbox, fingerprint, (Priority::Urgent, 0));
     (first, concat_key(&[&id_index(mailbox, fingerprint, (Priority::Low, u64::MAX)), &[0]]))
@@ -238,7 +242,8 @@ pub(crate) fn receipt(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) ->
     concat_key(&[&mailbox_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
 }
 
-/// Returns the key of the skipped sequence ranges for one priority of a mailbox.
+/// Returns the storage key of the row that lists the expired or canceled messages for one priority
+/// of a mailbox.
 pub(crate) fn gaps(mailbox: &MailboxKey, priority: Priority) -> [u8; 20] {
     concat_key(&[&mailbox_prefix(GAPS, mailbox), &[255 - priority.level()]])
 }
@@ -281,7 +286,7 @@ pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64
     Some((expires_ms, mailbox, priority, seq))
 }
 
-/// Returns the key of a deduplication bucket.
+/// Returns the storage key of one bucket (group of entries) of the deduplication table.
 pub(crate) fn dedup(bucket: u64) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP], &bucket.to_be_bytes()])
 }
@@ -291,7 +296,8 @@ pub(crate) fn dedup_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP + 1]])
 }
 
-/// Parses the bucket number from a deduplication key.
+/// Parses the storage key of a row in the deduplication table. Returns the number of the bucket
+/// (group of entries) that the row holds.
 pub(crate) fn parse_dedup_bucket(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
 }
@@ -318,8 +324,8 @@ pub(crate) fn sender_usage(sender: u64, is_heavy: bool) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind], &sender.to_be_bytes()])
 }
 
-/// Returns the range of storage keys for the rows that count the pending messages of senders with
-/// high usage.
+/// Returns the range of storage keys that holds the usage rows of senders with high usage. Each row
+/// counts one sender's pending messages.
 pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
     (
         sender_usage(0, true).to_vec(),
@@ -376,7 +382,7 @@ pub(crate) fn blob_range() -> (Vec<u8>, Vec<u8>) {
     (blob(BlobId([0; 16])).to_vec(), end.to_vec())
 }
 
-/// The kinds of rows that are counted in statistics.
+/// The kinds of shard rows that storage statistics count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowKind {
     /// A device's row.
@@ -385,7 +391,7 @@ pub enum RowKind {
     ApiKey,
     /// The row of a message that is stored in a mailbox.
     Message,
-    /// A message's entry in the expiry index.
+    /// A message's entry in the index that lists messages by expiry time.
     Expiry {
         /// Time at which the message expires, in milliseconds since the Unix epoch.
         at_ms: u64,
@@ -420,8 +426,8 @@ mod tests {
 
     #[test]
     fn key_encoding_is_stable() {
-        // The keys of a mailbox's rows start with `0aba`. This is the mailbox's slot (key space
-        // partition), which is the first 12 bits of `MAILBOX_KEY`.
+        // All expected keys for this mailbox start with `0aba`. That is the number of the mailbox's
+        // slot (key space partition), taken from the first 12 bits of `MAILBOX_KEY`.
         assert_eq!(hex(&device(&MAILBOX_KEY)), format!("0aba01{HASH}"));
         assert_eq!(hex(&api_key(Slot(0x0aba), 7)), "0aba020000000000000007");
         assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("0aba03{HASH}"));

@@ -37,10 +37,10 @@ pub struct DeviceRow {
     /// The device's Ed25519 public key, or the hash of a public key of another type.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Time at which the device registered, or at which an operator reassigned its id. It is in
-    /// milliseconds since the Unix epoch, on the shard's replicated clock.
+    /// Time at which the device registered, or at which an operator reassigned the device id. The
+    /// unit is milliseconds since the Unix epoch, on the shard's replicated clock.
     ///
-    /// Until one of the device's API keys is used, each new registration updates this time.
+    /// Each new registration updates this time, until the device uses one of its API keys.
     pub registered_ms: u64,
     /// The ids of the device's API keys, oldest first.
     pub key_ids: Vec<u64>,
@@ -90,9 +90,10 @@ pub struct LinkRow {
     pub id: u64,
     /// The id of the device at the other end of the link.
     pub device: DeviceId,
-    /// The peer device's mailbox.
+    /// The mailbox of the device at the other end of the link.
     pub mailbox: MailboxKey,
-    /// The shard of the peer's mailbox, or `None` if both mailboxes are in the same shard.
+    /// The shard that stores the linked device's mailbox, or `None` if the mailboxes of both
+    /// devices are in the same shard.
     pub shard: Option<ShardId>,
     /// Bytes that are put in front of a message's content when the message is copied to the linked
     /// device.
@@ -132,8 +133,8 @@ pub enum OwnershipProof {
     Claimed,
     /// The owner has signed a registration but has not used an API key yet.
     Proven,
-    /// The device has used an API key but has never signed a registration. The device id belongs to
-    /// the client that first used an API key.
+    /// The device has used an API key, but has never signed a registration. The first client that
+    /// used one of the device's API keys counts as the owner of the device id.
     UsedUnproven,
     /// An operator banned the device id, so it cannot be registered.
     Banned,
@@ -161,7 +162,7 @@ impl TryFrom<u8> for OwnershipProof {
             2 => Ok(Self::Proven),
             3 => Ok(Self::UsedUnproven),
             4 => Ok(Self::Banned),
-            _ => Err("ownership state must be between 0 and 4"),
+            _ => Err("the code for a device's ownership state must be between 0 and 4"),
         }
     }
 }
@@ -237,11 +238,11 @@ pub(super) struct RetainedUsage {
     /// Total size in bytes of the messages that were confirmed only by a WebSocket Pong, including
     /// content stored outside their rows.
     pub(super) bytes: u64,
-    /// An upper bound on the part of `bytes` that was sent by new devices (registered less than a
-    /// day earlier).
+    /// An upper bound on how many of `bytes` came from new devices, which had registered less than
+    /// a day earlier.
     ///
-    /// These bytes still count toward the cluster-wide storage limit for new devices. Otherwise,
-    /// new devices could fill the disks by sending to each other.
+    /// These bytes continue to count toward the cluster-wide storage limit for new devices. Without
+    /// that rule, new devices could fill the disks by sending messages to each other.
     pub(super) new_device_bytes: u64,
 }
 
@@ -313,18 +314,20 @@ pub(super) struct MessageRow<'a> {
     /// The fingerprint of the recipient and message id, used to find the message's deduplication
     /// entry.
     pub(super) fingerprint: u128,
-    /// The message's position in the mailbox's acceptance order, across all priorities.
+    /// A number that orders the mailbox's messages by the time at which they were accepted, across
+    /// all priorities.
     pub(super) ordinal: u64,
     pub(super) accepted_ms: u64,
     pub(super) expires_ms: u64,
-    /// Whether the recipient sees the message id with a suffix that makes it unique. The suffix is
-    /// needed if a message from another sender had the same id when this message was accepted.
+    /// Whether a suffix is added to the message id that the recipient sees. The suffix makes the id
+    /// unique if another sender had already used the same id in this mailbox.
     pub(super) has_suffix: bool,
-    /// The priority and sequence number of each message from another sender that had the same id
-    /// and was pending when this message was accepted.
+    /// The messages from other senders that have the same message id, each given by its priority
+    /// and sequence number. Only messages that were pending when this message was accepted are
+    /// listed.
     ///
-    /// Older releases, which lack the feature `SenderControls`, deliver this message only after
-    /// those messages are removed.
+    /// Older releases, which lack the feature `SenderControls`, do not deliver this message until
+    /// the listed messages are removed.
     pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
@@ -386,20 +389,22 @@ impl MessageRow<'_> {
     }
 }
 
-/// Returns the number of bytes that a blob counts toward its mailbox's quota.
+/// Returns the size of a blob in bytes, as it is counted against the mailbox's quota.
 pub(super) fn blob_bytes(blob: &Blob) -> usize {
     usize::try_from(blob.bytes).unwrap_or(usize::MAX)
 }
 
-/// The skipped sequence ranges of one mailbox priority, as ascending (first, last, reason) tuples.
+/// The sequence numbers of expired or canceled messages, for one priority of a mailbox. They are
+/// stored as ranges in ascending order, each in the form `(first, last, reason)`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GapsRow {
     pub(super) ranges: Vec<(u64, u64, RemovalReason)>,
 }
 
 impl GapsRow {
-    /// Adds a sequence number, merging it with adjacent ranges that have the same reason. Drops the
-    /// oldest range if there are more than `max`.
+    /// Records that the message with sequence number `seq` will never be delivered. The number is
+    /// merged into an adjacent range if that range has the same `reason`. If there are then more
+    /// than `max` ranges, the oldest range is dropped.
     pub(super) fn add(&mut self, seq: u64, reason: RemovalReason, max: usize) {
         let index = self.ranges.partition_point(|(from, ..)| *from < seq);
         self.ranges.insert(index, (seq, seq, reason));
@@ -447,7 +452,7 @@ impl GapsRow {
 pub(super) struct ClockRow {
     /// Shard time, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
-    /// The number of the deduplication table's next bucket.
+    /// The number that the deduplication table will assign to its next bucket (group of entries).
     pub(super) next_dedup_bucket: u64,
 }
 
@@ -528,10 +533,10 @@ mod tests {
                 "0aba01{hash} 0194aa6465766963652d313731c420{sevens}cd03e89109",
                 sevens = "07".repeat(32)
             ),
-            // API key row: `[mailbox, device, hash]`.
+            // The expected row of the API key. Its fields are `[mailbox, device, hash]`.
             format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
-            // The expected mailbox row. It holds `[last_seq, count, gaps]` for each priority,
-            // followed by `bytes` and `total_accepted`.
+            // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
+            // priority, followed by `bytes` and `total_accepted`.
             format!("0aba03{hash} 01939493000000930302019300000093000000 5703"),
             // The expected rows of the two pending messages. Their fields are `[fingerprint,
             // ordinal, accepted_ms, expires_ms, has_suffix, blocked_by, sender, message_id,
@@ -551,7 +556,7 @@ mod tests {
             // The expected entries of the index that finds messages by their id.
             format!("0aba06{hash}0000000000000102fe0000000000000001 01"),
             format!("0aba06{hash}0000000000000102fe0000000000000002 01"),
-            // Entries of the expiry index.
+            // The expected entries of the index that lists messages by expiry time.
             format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
             format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
             // The expected row of the deduplication table. It holds `start_ms`, followed by

@@ -12,16 +12,18 @@ const MAX_SENDERS: usize = 2_000;
 /// mailbox's owner has approved can use these extra entries.
 const APPROVED_SENDER_RESERVE: usize = 100;
 
-/// The part of a mailbox's row that holds contact settings and per-sender usage.
+/// The part of a mailbox's row that concerns senders. It stores which senders the mailbox accepts,
+/// and how much space each sender uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SendersRow {
     pub(crate) accept_policy: AcceptPolicy,
-    /// The hash that identifies the mailbox's own device as a sender, so that the device can always
-    /// send to itself. It is 0 until the device sets a policy for accepting senders.
+    /// The sender hash of the device that owns this mailbox. It is stored so that the device can
+    /// always send messages to itself. It is 0 until the device sets a policy for accepting
+    /// senders.
     pub(crate) own_fingerprint: u64,
     /// Number of contact rows that belong to the mailbox.
     pub(crate) contact_count: u32,
-    /// Usage of each sender with pending messages, sorted by the sender's [`hash`].
+    /// The number and size of each sender's pending messages, sorted by the sender's [`hash`].
     usage: Vec<SenderUsageRow>,
     /// Whether the device has enabled push notifications for pending messages.
     pub(crate) push_enabled: bool,
@@ -39,8 +41,8 @@ struct SenderUsageRow {
     sender: u64,
     messages: u32,
     bytes: u64,
-    /// Whether the sender had been registered for less than a day when any of its pending messages
-    /// arrived.
+    /// Whether at least one of the sender's pending messages arrived within a day of the sender's
+    /// registration.
     is_new_device: bool,
 }
 
@@ -63,8 +65,8 @@ pub fn hash(sender: &str) -> u64 {
 }
 
 impl SendersRow {
-    /// Returns `true` if the mailbox has default contact settings and tracks nothing about its
-    /// senders, so that all fields have their default values.
+    /// Returns `true` if all fields have their default values. The mailbox then has the default
+    /// contact settings and stores nothing about its senders.
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -72,9 +74,9 @@ impl SendersRow {
     /// Returns `true` if a sender may add a message of size `bytes` without exceeding its share of
     /// the mailbox.
     ///
-    /// A device that is less than a day old must also stay within the combined share for all such
-    /// devices. The first message in a share is allowed regardless of its size, unless the mailbox
-    /// already has too many senders.
+    /// Devices that registered less than a day ago also have one combined share, which they must
+    /// not exceed together. If a share is still unused, its first message is allowed at any size,
+    /// unless the mailbox already has too many senders.
     pub(crate) fn has_capacity(
         &self,
         (sender, origin, bytes): (u64, MessageOrigin, u64),
@@ -136,8 +138,8 @@ impl SendersRow {
     /// Subtracts a removed message from its sender's usage in this mailbox. Returns the amount
     /// subtracted, or `None` if no usage is tracked for the sender.
     ///
-    /// The removed message may be one that was never added to the usage. It is subtracted anyway,
-    /// but the usage never drops below 0.
+    /// The message is subtracted even if it was never added to the usage. The usage never drops
+    /// below 0.
     pub(crate) fn remove(&mut self, sender: u64, bytes: u64) -> Option<SenderCharge> {
         let index = self.find(sender).ok()?;
         let usage = &mut self.usage[index];
@@ -173,7 +175,7 @@ mod tests {
         }
         assert!(
             !has_capacity(&row, 1, MessageOrigin::EstablishedDevice, 10),
-            "a sender should be limited to 25% of the messages"
+            "one sender should be limited to 25% of the mailbox's message quota"
         );
         assert!(
             has_capacity(&row, 2, MessageOrigin::EstablishedDevice, 9_000),
@@ -182,7 +184,7 @@ mod tests {
         row.add(2, MessageOrigin::EstablishedDevice, 2_400);
         assert!(
             !has_capacity(&row, 2, MessageOrigin::EstablishedDevice, 101),
-            "a sender should be limited to 25% of the bytes"
+            "one sender should be limited to 25% of the mailbox's byte quota"
         );
         for sender in 10..60 {
             assert!(has_capacity(&row, sender, MessageOrigin::NewDevice, 1));
@@ -190,7 +192,7 @@ mod tests {
         }
         assert!(
             !has_capacity(&row, 99, MessageOrigin::NewDevice, 1),
-            "new devices together should be limited to 50%"
+            "all new devices together should be limited to 50% of the mailbox's quota"
         );
         assert!(has_capacity(&row, 99, MessageOrigin::EstablishedDevice, 1));
         row.remove(10, 1);
@@ -231,7 +233,8 @@ mod tests {
                 limits,
                 SenderShares::UNLIMITED
             ),
-            "a sender that is already tracked should still be accepted"
+            "a sender that already has pending messages should be accepted even when the table \
+             of senders is full"
         );
         for approved in 1..=APPROVED_SENDER_RESERVE as u64 {
             assert!(!row.has_capacity(

@@ -54,7 +54,7 @@ impl ShardStateMachine {
             let position = (priority, seq);
             let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
             let reason = reason.ok_or(rows::corruption(
-                "the index of expiry times lists a message whose row does not exist",
+                "the index of expiry times refers to a message that does not exist",
             ))?;
             if reason == RemovalReason::Acknowledged {
                 ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
@@ -113,7 +113,8 @@ impl ShardStateMachine {
         if !contacts::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
             .is_accepted
         {
-            // Send no delivery receipt if the mailbox no longer accepts messages from this sender.
+            // The recipient no longer accepts messages from this sender, so do not send a delivery
+            // receipt to the sender.
             return Ok(());
         }
         match reason {
@@ -132,9 +133,9 @@ impl ShardStateMachine {
     /// Removes a message from a mailbox. Returns the removal reason that was recorded, or `None` if
     /// there is no such message.
     ///
-    /// The message may be a retained one, which only a WebSocket Pong has confirmed. If such a
-    /// message expires, it is recorded as acknowledged, because the Pong then counts as the final
-    /// confirmation.
+    /// The recorded reason differs from `reason` in one case. If a message expires after a
+    /// WebSocket Pong has confirmed it, the message is recorded as acknowledged, because the Pong
+    /// then counts as the final confirmation.
     pub(super) fn remove<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,

@@ -1,10 +1,11 @@
-//! Applies jumps of the wall clock to a shard.
+//! Handles jumps of the wall clock in a shard.
 //!
-//! When a forward jump is confirmed as correct, the shard's replicated clock does not move. Moving
-//! it would also expire the data that was written after the jump.
+//! When a forward jump is confirmed as correct, some stored data may have expired. The shard does
+//! not move its replicated clock forward, because that would also expire data that was written
+//! after the jump.
 //!
-//! Instead, the next `Expire` commands scan for deadlines that lie in the period that the jump
-//! skipped. They expire only the messages and timers that were created before the jump.
+//! Instead, the next `Expire` commands search for messages and timers whose deadlines lie in the
+//! skipped period. Only those that were created before the jump are expired or fired.
 
 use std::sync::Arc;
 
@@ -23,9 +24,10 @@ use crate::machine::{
     time::calendar::SkippedTime,
 };
 
-/// What a shard knows about jumps of the wall clock: the mapping from its own clock to dates, and
-/// the progress of expiring the data that a jump made due. This state is stored only after the
-/// first jump.
+/// A shard's state for handling jumps of the wall clock. It is stored only after the first jump.
+///
+/// `calendar` converts times on the shard's clock to dates. `catch_up` tracks the scan that removes
+/// data which expired because of a forward jump.
 #[derive(Debug, Default)]
 pub(super) struct ClockJumpState {
     calendar: Arc<Calendar>,
@@ -73,8 +75,8 @@ impl ShardStateMachine {
         target: &mut (impl RowsWrite + ?Sized),
         ClockCommand { wall_ms, action }: ClockCommand,
     ) -> Outcome {
-        // Advance the shard's clock by 1 ms, so that data written after this command has a later
-        // timestamp than data written before it.
+        // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
+        // or after this command.
         self.time_ms = self.time_ms.saturating_add(1);
         let calendar = Arc::make_mut(&mut self.clock_jumps.calendar);
         calendar.observe(self.time_ms, wall_ms);
@@ -90,8 +92,8 @@ impl ShardStateMachine {
             Some(ClockAction::Reset) => calendar.reset(wall_ms),
         };
         if is_adjusted && action == Some(ClockAction::Reset) {
-            // The date was reset, so any earlier confirmation of a forward jump was a mistake. Stop
-            // expiring the data that the jump made due.
+            // The shard's date was moved back, so any earlier confirmation of a forward jump was a
+            // mistake. Stop the scan that expires data because of that jump.
             self.clock_jumps.catch_up = None;
         }
         self.clock_jumps.write(target);
@@ -109,9 +111,9 @@ impl ShardStateMachine {
         ReleaseDevice { requested_ms, ..release.clone() }
     }
 
-    /// If the shard is handling a forward jump of the wall clock, stores the creation time in each
-    /// timer that `command` has set. The scan for timers that the jump made due then skips these
-    /// new timers.
+    /// Stores the creation time in each timer that `command` has set, but only while the shard is
+    /// handling a forward jump of the wall clock. The creation time shows that these timers are
+    /// newer than the jump, so the jump does not fire them.
     pub(super) fn stamp_timers(
         &self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -156,8 +158,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Expires the messages that were accepted before a confirmed forward jump of the wall clock
-    /// and that the jump made due.
+    /// Removes the messages that have expired because of a confirmed forward jump of the wall
+    /// clock. Only messages that were accepted before the jump are affected.
     ///
     /// Checks up to `limit` entries in the index of expiry times. Returns the key at which the next
     /// call must continue, or `None` if the scan is complete.
@@ -176,9 +178,9 @@ impl ShardStateMachine {
             let (_, mailbox, priority, seq) =
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
             let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
-            // A message that only a WebSocket Pong has confirmed (a retained message) has no row
-            // under this key. Skip it, because its retention period may have started after the
-            // clock jump.
+            // If the row is missing, the message has been confirmed by a WebSocket Pong and is
+            // stored under another key. Skip that message, because the time for which it is kept
+            // may have started after the clock jump.
             let Some(value) = value else { continue };
             if rows::decode::<MessageRow<'_>>(&value)?.accepted_ms < skipped.written_before_ms {
                 let (position, reason) = ((priority, seq), RemovalReason::Expired);
@@ -307,8 +309,7 @@ mod tests {
 
         assert!(
             !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
-            "there should be no jump to confirm after the wall clock has returned to the right \
-             time"
+            "the confirmation should change nothing, because the wall clock is correct again"
         );
         assert_eq!(**shard.machine.calendar(), Calendar::default());
         assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
@@ -358,8 +359,8 @@ mod tests {
 
     #[test]
     fn reset_corrects_dates_and_keeps_remaining_ttl() {
-        // Start with the shard's clock a year in the future. This could happen in release 0.2.0,
-        // where that clock followed a wrong wall clock.
+        // Start with the shard's clock one year in the future. This could happen in release 0.2.0,
+        // in which the shard's clock followed the wall clock even if the wall clock was wrong.
         let mut shard = shard_at(BASE_MS + YEAR);
         assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
         set_timer(&mut shard, 1, DAY);

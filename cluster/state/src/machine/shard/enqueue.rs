@@ -28,8 +28,8 @@ use crate::{
 /// applies only to messages with `MessageOrigin::Unspecified`, which follow the rules of older
 /// releases.
 ///
-/// More messages with the same id indicate an attack, and each of them makes the row of the next
-/// one larger.
+/// A limit is needed because each such message's row lists the earlier messages with the same id,
+/// so the rows keep growing. More than this many messages with one id indicate an attack.
 pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
 /// Maximum size of a message row excluding sender, id and content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -162,7 +162,8 @@ impl ShardStateMachine {
         }
     }
 
-    /// Returns the outcome for a message that was accepted at shard time `time_ms`.
+    /// Builds the `Outcome::Enqueued` for an accepted message. `time_ms` is the acceptance time on
+    /// the shard's replicated clock, which is converted to a date for the sender.
     fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
         Outcome::Enqueued { seq, accepted_ms: self.calendar().to_date_ms(time_ms), duplicate }
     }
@@ -184,9 +185,11 @@ impl ShardStateMachine {
         self.dedup.insert(entry, self.time_ms, rows)
     }
 
-    /// Handles a message whose id the same sender has already used, and returns the outcome: a
-    /// duplicate, or a conflict if the content differs. Also records the message's new number in
-    /// the order of its connection.
+    /// Handles a message whose id the same sender has already used. Returns a duplicate outcome if
+    /// the content is the same, and a conflict if the content differs.
+    ///
+    /// Also records the number that the repeated message has within its connection, so that later
+    /// messages from that connection can follow it.
     fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
         if enqueue.order.number > 0 {
             let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;

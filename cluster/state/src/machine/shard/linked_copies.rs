@@ -19,9 +19,9 @@ use crate::{
     model::{MAX_INLINE_CONTENT_BYTES, Priority, UploadedBlob},
 };
 
-/// Number of bytes by which a copy for a linked device may exceed the normal limit on message
-/// content. This leaves room for the prefix that is put in front of the content of each copy. The
-/// prefix of the MOSA protocol frontend is 145 bytes long.
+/// Number of extra content bytes that are allowed when a message is copied to a linked device. They
+/// are needed because each copy gets a prefix in front of its content. For example, the MOSA
+/// frontend uses a prefix of 145 bytes.
 const MAX_CONTENT_PREFIX_BYTES: usize = 256;
 
 impl ShardStateMachine {
@@ -77,16 +77,17 @@ impl ShardStateMachine {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EnqueuePath {
     Direct,
-    /// The message is a copy from a linked device's mailbox.
+    /// The message is a copy of a message that was sent to a linked device.
     LinkedCopy,
 }
 
 impl EnqueuePath {
-    /// Decides how to handle a message whose id another sender may already have used in the same
-    /// mailbox.
+    /// Handles the case that another sender has already used a message's id in the same mailbox.
+    /// Returns two values:
     ///
-    /// Returns whether the id needs a suffix to be unique. Also returns the pending messages with
-    /// the same id, which older releases require to be removed before they deliver this message.
+    /// - Whether the id needs a suffix to be unique.
+    /// - The pending messages with the same id. Older releases do not deliver the new message until
+    ///   these messages are removed.
     pub(super) fn resolve_id_collision(
         self,
         enqueue: &Enqueue,
@@ -96,8 +97,9 @@ impl EnqueuePath {
             // A copy for a linked device needs no further suffix, because `make_copy` has already
             // made its id unique.
             _ if self == Self::LinkedCopy => (false, Vec::new()),
-            // Behave like older releases, which do not support suffixes on message ids: list the
-            // pending messages that have the same id.
+            // This message follows the rules of older releases, which deliver it only after the
+            // other messages with the same id are removed. Therefore, list the pending messages
+            // that have the same id.
             MessageOrigin::Unspecified => {
                 let pending = duplicates
                     .iter()
@@ -121,9 +123,10 @@ impl EnqueuePath {
         }
     }
 
-    /// Returns `true` if the message may reference the uploaded blob that holds its content. A copy
-    /// for a linked device may also reference a blob that the original message in the same shard
-    /// already uses.
+    /// Returns `true` if the message may use the uploaded blob that holds its content.
+    ///
+    /// A blob normally belongs to only one message. The exception is a copy for a linked device,
+    /// which may share the blob of the original message in the same shard.
     pub(super) fn can_acquire_blob(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -134,9 +137,11 @@ impl EnqueuePath {
         Ok(is_shared || blobs.can_acquire(rows, time_ms, uploaded)?)
     }
 
-    /// Decides whether to reject a message from a sender that the mailbox's contact settings do not
-    /// accept. Returns `false` for the exceptions: delivery receipts, and copies for a linked
-    /// device that has not blocked the sender.
+    /// Returns `true` if a message must be rejected. Call this only if the mailbox's contact
+    /// settings do not accept the sender. Two kinds of messages are allowed anyway:
+    ///
+    /// - Delivery receipts.
+    /// - Copies for a linked device, unless that device has blocked the sender.
     pub(super) fn rejects_unaccepted_sender(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -153,8 +158,9 @@ impl EnqueuePath {
     }
 }
 
-/// Builds the copy of a message for a linked device. The link's `content_prefix` is always stored
-/// in the message's row, even if the rest of the content is stored separately in a blob.
+/// Builds the copy of a message for a linked device. The copy's content starts with the link's
+/// `content_prefix`. This prefix is always stored in the message's row, even if the rest of the
+/// content is in a blob.
 fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&enqueue.fingerprint.to_le_bytes());

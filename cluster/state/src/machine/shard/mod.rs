@@ -42,19 +42,22 @@ use crate::model::MailboxKey;
 /// keeps applying it under about 10 ms.
 const MAX_EXPIRE_BATCH: u32 = 4096;
 
-/// Number of due timers or expired idempotency keys to process for each entity command. A command
-/// adds fewer idempotency keys than this, so expired keys do not accumulate.
+/// For each entity command, the shard processes up to this many due timers and expired idempotency
+/// keys. One command adds fewer keys than this, so expired keys are deleted faster than new ones
+/// are added.
 const DUE_ROWS_PER_COMMAND: usize = 2;
 
-/// Amount by which each restore from a backup raises the lower bound for new message sequence
-/// numbers.
+/// The step by which message sequence numbers jump forward each time the cluster is restored from a
+/// backup.
 ///
-/// 2^32 is more messages than a mailbox receives between a backup and its restore (2 years at 57
-/// messages per second). A client that stores sequence numbers as 64-bit floats can still represent
-/// them exactly after 2 million restores.
+/// The step must exceed the number of messages that a mailbox received between the backup and the
+/// restore. 2^32 is enough for 2 years at 57 messages per second. The step is also small enough for
+/// clients that store sequence numbers as 64-bit floats: the numbers stay exact for 2 million
+/// restores.
 const RESTORE_SEQ_STEP: u64 = 1 << 32;
 
-/// The outcomes and effects of applying a command batch.
+/// The result of applying a batch of commands: the outcome of each command, and the state changes
+/// to report to the leader's tasks.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ApplyResult {
     /// The outcome of each command, in batch order.
@@ -73,19 +76,20 @@ pub struct ShardStateMachine {
     sender_usage: ShardSenderUsage,
     time_ms: u64,
     clock_jumps: ClockJumpState,
-    /// The highest sequence number that the original cluster may have assigned, if this cluster was
-    /// restored from a backup.
+    /// The lower bound for new message sequence numbers after a restore from a backup. It is the
+    /// highest number that the original cluster may have assigned.
     seq_floor: u64,
     dedup: DedupTable,
     mailboxes: MailboxCache,
     blobs: BlobTracker,
-    /// The messages that were permanently rejected in the current batch, each identified by its
-    /// fingerprint and its number in the order of its connection. Later messages from the same
-    /// connection no longer need to wait for them.
+    /// The messages that were permanently rejected in the current batch of commands. Each entry
+    /// holds a message's fingerprint (hash) and its number within its connection. A message
+    /// normally waits for the previous message from its connection, but it does not wait for a
+    /// message in this list.
     rejected_in_batch: Vec<(u128, u16)>,
-    /// The mailboxes to check for eviction after the current command, each with its quota. These
-    /// mailboxes grew during the command, and hold retained messages (confirmed only by a WebSocket
-    /// Pong) that can be evicted.
+    /// The mailboxes that may be over their quota after the current command, each with that quota.
+    /// These mailboxes grew during the command, and hold messages that only a WebSocket Pong has
+    /// confirmed. Such messages can be deleted to free space.
     eviction_queue: Vec<(MailboxKey, MailboxQuota)>,
 }
 
@@ -197,9 +201,9 @@ impl ShardStateMachine {
         let mut ctx =
             ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
-        // Fire due timers and delete expired idempotency keys. The limit grows with the number of
-        // entity commands, so that expired keys do not accumulate. Do this only once per batch,
-        // because each check reads a page from disk.
+        // Fire due timers and delete expired idempotency keys. The more entity commands the batch
+        // has, the more keys are deleted, so expired keys do not accumulate. Do this only once per
+        // batch, because each search for due timers and keys reads a page from disk.
         let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
         let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
@@ -234,8 +238,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Returns a view of `rows` that includes unflushed changes. Readers must use this view unless
-    /// they have just flushed.
+    /// Returns a view that combines `rows` with the changes that are still only in memory. Code
+    /// that reads the shard's rows must use this view, unless it has just called `flush`.
     pub fn merged_rows<'a, R: RowsRead + ?Sized>(&'a self, rows: &'a R) -> MergedRows<'a, R> {
         MergedRows::new(rows, &self.mailboxes)
     }
@@ -293,8 +297,8 @@ impl ShardStateMachine {
         self.dedup.len()
     }
 
-    /// Returns the shard time at which the next message or timer is due. Proposing `Expire` is
-    /// useful from that time on.
+    /// Returns the time on the shard's replicated clock at which the next message expires or the
+    /// next timer fires. The leader should propose an `Expire` command at that time.
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
@@ -334,9 +338,9 @@ impl ShardStateMachine {
                 self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
             }
             Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
-                // The leader found the recipient to be unregistered, but check again. The device
-                // may have registered since then, or a newly elected leader may have read stale
-                // state.
+                // Check again whether the recipient is unregistered, although the leader has
+                // already checked. The device may have registered since then, or a newly elected
+                // leader may have read outdated state.
                 let is_unregistered = rows::read_device(ctx.rows, &enqueue.mailbox)?.is_none();
                 let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let quota = match is_unregistered {
@@ -423,8 +427,8 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_, R>,
         messages: &[Enqueue],
     ) -> Result<(), storage::Error> {
-        // A message that the cluster generates is never sent again after a rejection. Therefore, do
-        // not apply the limits on each sender's share of the mailbox.
+        // Do not limit how much of the mailbox one sender may fill. These messages are generated by
+        // the cluster, which never retries them, so a rejected message would be lost.
         for enqueue in messages {
             let quota = MailboxQuota {
                 shares: SenderShares::UNLIMITED,

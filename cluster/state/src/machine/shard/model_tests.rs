@@ -85,7 +85,7 @@ struct Model {
     messages: BTreeMap<MessageKey, ModelMessage>,
     order: Vec<MessageKey>,
     /// The highest acknowledged sequence number for each mailbox and priority. The recipient has
-    /// already been told about all skipped sequence numbers up to this one.
+    /// already been told about every expired message up to this number.
     acked_through: BTreeMap<(u8, Priority), u64>,
 }
 
@@ -123,9 +123,8 @@ impl Model {
             return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
         let has_suffix = !duplicates.is_empty();
-        // The real shard limits the number of pending messages with the same id
-        // (`MAX_LEGACY_ID_COLLISIONS`). The model ignores that limit, because the test is not
-        // expected to reach it.
+        // Unlike the real shard, this model does not limit the number of pending messages with the
+        // same id (`MAX_LEGACY_ID_COLLISIONS`). The test is not expected to reach that limit.
         if self.pending(to).len() >= MAX_MESSAGES as usize {
             return Outcome::MailboxFull;
         }
@@ -237,8 +236,9 @@ fn check_gaps(gaps: &[Gap], model: &Model, (to, priority): (u8, Priority)) {
     for seq in 1..=model.last_seq(to, priority) {
         let expired = model.messages[&(to, priority, seq)].removal == Some(RemovalReason::Expired);
         assert!(!is_reported(seq) || expired, "message {seq} is in a gap but did not expire");
-        // An expired message must be reported as skipped, unless the recipient has acknowledged a
-        // later message. In that case, the next acknowledgement may delete the report.
+        // The shard must report each expired message as skipped. The exception is when the
+        // recipient has acknowledged a later message, because the shard may then delete its record
+        // of the expired message.
         assert!(
             is_reported(seq) || !expired || seq <= acked_through,
             "message {seq} expired but is not in a gap"

@@ -1,12 +1,13 @@
-//! Retained messages, which the recipient has confirmed only with an early WebSocket Pong.
+//! Keeps messages that the recipient has confirmed only with a WebSocket Pong. These are called
+//! *retained* messages.
 //!
 //! WebSocket libraries send Pongs automatically, often before the application is ready to receive
-//! messages. Such a Pong therefore moves a message to a separate range of storage keys instead of
-//! deleting it.
+//! messages. Such an early Pong therefore does not delete a message. Instead, the message moves to
+//! a separate range of storage keys.
 //!
-//! A message in that range is not pushed again and does not count toward quotas. REST clients can
-//! still read and acknowledge it. The message keeps its blob, its receipt request, and its entries
-//! in the indexes of message ids and expiry times.
+//! A retained message is not pushed again and does not count toward quotas. REST clients can still
+//! read and acknowledge it. The message keeps its blob, its request for a delivery receipt, and its
+//! entries in the indexes of message ids and expiry times.
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -41,8 +42,8 @@ impl ShardStateMachine {
         }
         let count = u32::try_from(retained.len()).unwrap_or(u32::MAX);
         if count > 0 {
-            // Report the messages as acknowledged, so that they are not pushed to any connection
-            // again.
+            // The messages are still stored, but report them to the delivery tasks as acknowledged.
+            // This prevents them from being pushed to any connection again.
             let reason = RemovalReason::Acknowledged;
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
         }
@@ -120,11 +121,11 @@ impl ShardStateMachine {
         }))
     }
 
-    /// Deletes retained messages (confirmed only by a WebSocket Pong) from each mailbox in
-    /// `eviction_queue`, until the mailbox is within its quota.
+    /// Brings each mailbox in `eviction_queue` back within its quota. To do so, deletes messages
+    /// that only a WebSocket Pong has confirmed (retained messages).
     ///
-    /// Deleting a message can send a delivery receipt, which can put another mailbox over its
-    /// quota. That mailbox is added to `eviction_queue`, which avoids recursion.
+    /// Deleting a message can send a delivery receipt, and the receipt can put another mailbox over
+    /// its quota. That mailbox is then added to `eviction_queue` too, so no recursion is needed.
     pub(super) fn evict_retained<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -167,7 +168,8 @@ fn next_to_evict(
         }
     }
     Err(rows::corruption(
-        "the mailbox's count of retained messages is above 0, but no such message is stored",
+        "the mailbox's counter shows retained messages (confirmed only by a WebSocket Pong), \
+         but none are stored",
     ))
 }
 
@@ -283,7 +285,7 @@ mod tests {
                 assert_eq!(
                     shard.machine.take_released_blobs(),
                     [],
-                    "a retained message should keep its blob"
+                    "a message confirmed only by a Pong should keep its blob"
                 );
                 assert!(shard.machine.new_device_bytes() > 100_000);
             }
@@ -323,14 +325,18 @@ mod tests {
             shard.apply(time_ms, vec![Command::Expire { limit: 9 }]);
             received(shard, 1)
         };
-        assert_eq!(expire_at(&mut shard, 700), ["m"], "retention should not extend the TTL");
+        assert_eq!(
+            expire_at(&mut shard, 700),
+            ["m"],
+            "a message confirmed only by a Pong should not be kept beyond its TTL"
+        );
         assert_eq!(expire_at(&mut shard, 499 + RETENTION_MS), ["m"]);
         assert_eq!(received(&shard, 2), [""; 0]);
         assert_eq!(expire_at(&mut shard, 500 + RETENTION_MS), [""; 0]);
         assert_eq!(
             pushed(&shard),
             (vec![], 0),
-            "retained messages should not be reported as skipped"
+            "messages confirmed by a Pong should not be reported as skipped when they expire"
         );
         let receipts =
             queries::pending_messages(&shard.merged_rows(), &mailbox(2), None, 9, 999, 0);
@@ -407,7 +413,11 @@ mod tests {
                     queries::pending_messages(&rows, &mailbox(1), after, limit, max_bytes, 0);
                 seen.extend(page.unwrap().iter().map(|message| message.position()));
             }
-            assert_eq!(seen, positions, "{limit} messages, {max_bytes} bytes");
+            assert_eq!(
+                seen, positions,
+                "wrong messages when reading pages of at most {limit} messages and {max_bytes} \
+                 bytes"
+            );
         }
     }
 }

@@ -160,9 +160,9 @@ fn colliding_id_from_other_sender_gets_suffix() {
     let all: Vec<_> = found.iter().map(|item| (item.priority, item.seq)).collect();
     acknowledge(&mut shard, 1, &all);
 
-    // A reused message id must get a suffix even after the earlier messages with that id are
-    // deleted, because the recipient remembers the id. Also check that a sender cannot take the
-    // suffixed id that another sender will get.
+    // Check two things. First, a reused message id must get a suffix even after the earlier
+    // messages with that id are deleted, because the recipient still remembers the id. Second, the
+    // sender "thief" must not be able to occupy the suffixed id that the sender "victim" will get.
     let victim_id = with_suffix(&same, "victim");
     for (sender, id) in [("thief", victim_id.as_str()), ("victim", "same")] {
         let copy =
@@ -244,8 +244,8 @@ fn message_is_rejected_until_predecessor_is_applied() {
 #[test]
 fn resent_message_takes_new_place_in_send_order() {
     let mut shard = TestShard::new(ShardConfig::default());
-    // Store the message "old" as if an earlier connection had sent it. The new connection sends it
-    // again below, with a different number.
+    // First store the message "old", as if an earlier connection had sent it. Below, a new
+    // connection sends the same message again, with a different number in its send order.
     expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
     let next = ordered_message("3", 13, Some(("old", 12)));
     assert_eq!(enqueue(&mut shard, next.clone()), Outcome::OutOfOrder);
@@ -266,8 +266,9 @@ fn rejected_message_unblocks_successors_only_within_batch() {
     let commands = [first, second.clone(), third].map(Command::Enqueue);
     let outcomes = shard.apply(0, commands.to_vec()).outcomes;
     assert_eq!(outcomes, [Outcome::MailboxFull, Outcome::MailboxFull, Outcome::MailboxFull]);
-    // In a later batch, the second message is out of order again. The shard forgets rejected
-    // messages after each batch, because a replica that restarts between batches would not know
+    // Send the second message again in a new batch. It must now be rejected as out of order,
+    // because the shard has forgotten that the first message was rejected. The shard forgets
+    // rejections after each batch, because a replica that restarts between batches would not know
     // about them.
     assert_eq!(enqueue(&mut shard, second), Outcome::OutOfOrder);
 }
@@ -456,8 +457,8 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     let items = vec![(NORMAL, 2), (NORMAL, 3)];
     let reason = RemovalReason::Expired;
     assert_eq!(partial.effects, [Effect::Removed { mailbox: mailbox(1), items, reason }]);
-    // Message 1 is past its TTL. `pending_messages` hides it, but `read_queue` returns it until it
-    // is removed.
+    // The TTL of message 1 has passed, but the message has not been removed yet. `pending_messages`
+    // must omit it, while `read_queue` must still return it.
     assert_eq!(pending(&shard, 1), [(NORMAL, 4)]);
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
@@ -469,7 +470,8 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 2, 9, usize::MAX).unwrap();
     assert_eq!(queue.gaps, [Gap { from: 2, to: 3, reason }]);
-    // Acknowledging message 4 must delete the record that messages 2 and 3 were skipped.
+    // The shard has recorded that messages 2 and 3 expired. Acknowledging the later message 4 must
+    // delete that record.
     acknowledge(&mut shard, 1, &[(NORMAL, 4)]);
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
@@ -642,8 +644,8 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
     );
     assert_eq!(shard.apply_one(rotate(2, 1)), Outcome::KeyIdTaken);
     assert_eq!(shard.apply_one(use_key(1)), keys_revoked(&[]));
-    // Rotating API key 1 twice more exceeds the limit on keys. The shard must revoke the oldest
-    // unused replacement (key 2) and keep key 1.
+    // Request two more replacements for API key 1, which exceeds the limit on keys per device. The
+    // shard must keep key 1, and revoke the oldest unused replacement (key 2) instead.
     shard.apply_one(rotate(1, 3));
     shard.apply_one(rotate(1, 4));
     assert_eq!(key_ids(&shard), [1, 3, 4]);
@@ -654,7 +656,7 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
     assert_eq!(
         shard.apply_one(use_key(4)),
         keys_revoked(&[]),
-        "the replaced key should already be revoked"
+        "using key 4 should revoke nothing, because the key that it replaces is already revoked"
     );
 }
 
@@ -787,9 +789,9 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
         (32, true),
         "a duplicate should be recognized in a full mailbox"
     );
-    // The mailbox has reached the small quota for unregistered ids. A normal `Enqueue` command must
-    // still succeed, because it uses the larger quota for registered devices. The earlier messages
-    // stay in the mailbox.
+    // The mailbox has reached the small quota for unregistered device ids. An `Enqueue` command
+    // must still succeed, because that command applies the larger quota for registered devices. The
+    // earlier messages must stay in the mailbox.
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "more", "x"))), (33, false));
     let expire = Command::Expire { limit: 99 };
     let expired = shard.apply(DAY_MS + 1, vec![expire]);
@@ -797,8 +799,9 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
     let admitted =
         (100..200).take_while(|number| send(&mut shard, *number, 60_000) != Outcome::MailboxFull);
     assert_eq!(admitted.count(), 17, "17 messages of 60,000 bytes should fit in 1 MiB");
-    // Register the device, but keep sending with `EnqueueUnregisteredLegacy`, as a leader with
-    // stale state would. The quota for registered devices must now apply.
+    // Register the device, but keep sending with the command for unregistered devices. A leader
+    // with outdated state would do the same. The shard must now apply the larger quota for
+    // registered devices.
     shard.apply_one(Command::Register(register(1, 7, 100)));
     for number in 200..240 {
         assert_ne!(send(&mut shard, number, 10), Outcome::MailboxFull);

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};
 use crate::model::Message;
 
-/// Maximum number of accepted jumps of the wall clock, forward or backward, that the calendar
-/// remembers. Each cluster outage of more than 1 hour adds one jump. Dropping the oldest jump only
-/// changes the dates that are shown for older data.
+/// Maximum number of accepted wall clock jumps that a shard remembers. Each cluster outage of more
+/// than 1 hour counts as one jump. It is safe to forget the oldest jump, because that only changes
+/// the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
 /// A command in which the leader reports the time of the nodes' wall clocks to the shard. Requires
@@ -26,9 +26,9 @@ const MAX_PERIODS: usize = 64;
 pub struct ClockCommand {
     /// The wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// How to accept `wall_ms` as the shard's date: by confirming a forward jump, or by resetting
-    /// after a backward jump. With `None`, the shard only records how far `wall_ms` is from its
-    /// date.
+    /// Whether and how the shard accepts `wall_ms` as its new date. `Confirm` accepts a forward
+    /// jump of the wall clock, and `Reset` accepts a backward jump. With `None`, the shard only
+    /// records the difference between `wall_ms` and its current date.
     pub action: Option<ClockAction>,
 }
 
@@ -41,8 +41,8 @@ struct Jump {
     /// The size of the jump in milliseconds: the wall clock minus the date that the shard currently
     /// accepts as correct.
     skew_ms: i64,
-    /// The time on the shard's replicated clock since which the size of the jump has stayed close
-    /// to `stable_skew_ms`.
+    /// The time at which the size of the jump last changed significantly, on the shard's replicated
+    /// clock. Since then, the size has stayed close to `stable_skew_ms`.
     stable_since_ms: u64,
     stable_skew_ms: i64,
 }
@@ -51,11 +51,12 @@ struct Jump {
 /// determines which data has expired because of the jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SkippedTime {
-    /// The time on the shard's replicated clock at which the wall clock jumped. The jump can expire
-    /// only data that was written before this time.
+    /// The time of the wall clock jump, on the shard's replicated clock. Only data that was written
+    /// before this time can expire because of the jump.
     pub(crate) written_before_ms: u64,
-    /// The end of the period that the wall clock skipped, as a time on the shard's replicated
-    /// clock. Data from before the jump has expired if its deadline is at or before this time.
+    /// The end of the period that the wall clock skipped, expressed on the shard's replicated
+    /// clock. Data that was written before the jump has expired if its deadline is not later than
+    /// this time.
     pub(crate) expired_until_ms: u64,
 }
 
@@ -63,15 +64,16 @@ pub(crate) struct SkippedTime {
 /// wall clock has jumped, so the default calendar leaves every time unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
-    /// The history of offsets between the shard's replicated clock and the date, oldest first. Each
-    /// pair holds the time on the shard's clock from which an offset applies, and that offset (the
-    /// date minus the shard's clock).
+    /// The history of offsets between the shard's replicated clock and the calendar date, oldest
+    /// first. Each pair is `(start, offset)`. From the time `start` on the shard's clock, the date
+    /// equals the shard's clock plus `offset`.
     periods: Vec<(u64, i64)>,
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// Number of milliseconds by which the shard's date was last moved backward. It returns to 0
-    /// when a confirmed forward jump of the wall clock undoes that move.
+    /// How far the shard's date was last moved backward, in milliseconds. The value becomes 0 if
+    /// the wall clock later jumps forward again by about that much or more, and the jump is
+    /// confirmed.
     last_reset_ms: u64,
 }
 
@@ -105,7 +107,8 @@ impl Calendar {
         }
     }
 
-    /// Converts a recent reading of the wall clock to a time on the shard's replicated clock.
+    /// Converts a wall clock time to a time on the shard's replicated clock. The conversion uses
+    /// the current offset between the two clocks, so `wall_ms` must be recent.
     pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
         let ClockOffsets { confirmed_ms, jump_ms } = self.offsets();
         wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
@@ -119,8 +122,9 @@ impl Calendar {
         to_signed(wall_ms) - to_signed(date_ms)
     }
 
-    /// Returns `true` if the wall clock reading `wall_ms` is close to what the calendar expects at
-    /// shard time `time_ms`. In that case, there is no new clock jump to record.
+    /// Returns `true` if there is no new jump of the wall clock to record. That is the case if
+    /// `wall_ms` is close to the date that the calendar expects. `time_ms` is the time on the
+    /// shard's replicated clock at the same moment.
     pub fn has_recorded(&self, time_ms: u64, wall_ms: u64) -> bool {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         match self.jump {
@@ -151,8 +155,8 @@ impl Calendar {
             Some(jump) if skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS => {
                 Some(Jump { skew_ms, ..jump })
             }
-            // The wall clocks have jumped again in the same direction. Start again to measure how
-            // long the size of the jump stays the same.
+            // The wall clock has jumped a second time in the same direction. Keep the time of the
+            // first jump, but restart the measurement of how long the wall clock has been stable.
             Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
             None => Some(new_jump),
         };
@@ -164,8 +168,9 @@ impl Calendar {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         let mut skipped_ms = jump.skew_ms.unsigned_abs();
-        // This jump may only undo an earlier move of the date back to a wrong wall clock. That part
-        // of the jump must not expire any data, so subtract it.
+        // The shard's date may have been moved back earlier because the wall clock was wrong. This
+        // forward jump then only corrects that mistake. Subtract the size of the earlier move, so
+        // that the correction does not expire any data.
         if skipped_ms + LARGE_JUMP_THRESHOLD_MS >= self.last_reset_ms {
             skipped_ms = skipped_ms.saturating_sub(std::mem::take(&mut self.last_reset_ms));
         }
@@ -176,8 +181,9 @@ impl Calendar {
     /// Accepts the recorded backward jump of the wall clock as correct, and moves the shard's date
     /// back. Returns `false` if no backward jump is recorded.
     ///
-    /// Dates that are later than `wall_ms` move back by the size of the jump. Earlier dates stay
-    /// the same, because they may come from before the wall clock went wrong.
+    /// The dates of stored data move back by the size of the jump if they are later than `wall_ms`.
+    /// Earlier dates do not change, because they may have been recorded before the wall clock
+    /// became wrong.
     pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());

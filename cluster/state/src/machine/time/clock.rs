@@ -8,8 +8,9 @@
 //! Shard time never follows a larger jump, because nodes that share a time server can all be wrong
 //! at once. The [`crate::machine::Calendar`] records such jumps.
 
-/// If the shard's replicated clock is closer than this to the leader's wall clock, it follows that
-/// wall clock without needing agreement from other nodes.
+/// The difference between two clocks that counts as a jump. Below this difference, the shard's
+/// replicated clock follows the leader's wall clock, even if other nodes have not confirmed that
+/// time.
 ///
 /// 1 minute is more than normal drift (seconds per day) and less than the error of a wrongly set
 /// clock (hours or years).
@@ -20,9 +21,9 @@ pub const JUMP_THRESHOLD_MS: u64 = 60_000;
 /// messages are stored by default.
 pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
 
-/// Limits how quickly the shard's replicated clock approaches the wall clock: it runs at most 1/8
-/// faster or slower than real time. Within a Raft term, differences below [`JUMP_THRESHOLD_MS`] are
-/// corrected only in this gradual way.
+/// Limits how quickly the shard's replicated clock is corrected toward the wall clock. The shard's
+/// clock runs at most 1/8 faster or slower than real time. Within a Raft term, a difference below
+/// [`JUMP_THRESHOLD_MS`] is corrected only by this change of speed.
 const SLEW_DIVISOR: u64 = 8;
 
 /// Computes the timestamps that a leader proposes for its shard's replicated clock during one Raft
@@ -79,12 +80,13 @@ impl ClockReadings<'_> {
 }
 
 impl ShardClock {
-    /// Creates the leader's clock at the start of a Raft term. `time_ms` is the last applied time
-    /// of the shard's replicated clock.
+    /// Creates the leader's clock at the start of a Raft term. `time_ms` is the time that the
+    /// shard's replicated clock has reached so far.
     ///
     /// For a new shard, `time_ms` is 0, and the clock starts at the median of the nodes' wall
-    /// clocks. This is safe because the shard has no data that could expire. If the clock started
-    /// at the Unix epoch instead, all messages would expire when it first jumped to the real time.
+    /// clocks. This is safe because a new shard has no data that could expire. Starting at the Unix
+    /// epoch would be wrong: all messages would expire when the clock later jumped to the real
+    /// time.
     pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
         Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
     }
@@ -116,9 +118,9 @@ impl ShardClock {
         let (ahead_ms, behind_ms) =
             (target_ms.saturating_sub(projected_ms), projected_ms.saturating_sub(target_ms));
         let distance_ms = ahead_ms.max(behind_ms);
-        // Normally, the clock jumps forward only if it is at least 1 minute behind the wall clock.
-        // At the start of a term, it also jumps over a smaller difference, because a new leader
-        // cannot know how long the shard was idle.
+        // Normally, the shard's clock jumps forward only if it is at least 1 minute behind the wall
+        // clock. At the start of a Raft term, it jumps even if the difference is smaller, because a
+        // new leader cannot know how long the shard was idle.
         let should_step =
             is_agreed && (ahead_ms >= JUMP_THRESHOLD_MS || is_new_term && ahead_ms > 0);
         self.time_ms = if distance_ms > LARGE_JUMP_THRESHOLD_MS
@@ -185,8 +187,8 @@ mod tests {
     fn new_leader_steps_to_agreed_wall_clock_once() {
         let (mut clock, now) = (ShardClock::new(BASE_MS, 0), BASE_MS + 45_000);
         assert_eq!(clock.propose(readings(1, now, &[now - 20, now + 30])), now);
-        // After the first proposal of a term, the shard's clock no longer jumps over a small
-        // difference to the wall clock. It only runs slightly faster.
+        // Move the wall clock 4 s ahead. This is not the first proposal of the term, so the shard's
+        // clock must not jump. It must only run slightly faster.
         assert_eq!(clock.propose(readings(9, now + 4_008, &[now, now])), now + 9);
         let mut isolated = ShardClock::new(BASE_MS, 0);
         assert_eq!(isolated.propose(readings(8, now, &[])), BASE_MS + 9);
