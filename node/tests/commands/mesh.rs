@@ -117,7 +117,7 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     // Retry, because the killed node may still be restarting.
     let history = support::eventually(60, || run_mesh(&["message", "0-0"], &target));
     let words: Vec<_> = history.lines().filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "through"], "{history}");
+    assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "gateway:"], "{history}");
     assert!(history.contains("reported by the radio") && history.contains(gateway), "{history}");
     let unknown = run_mesh(&["message", "other"], &target).unwrap_err();
     assert!(unknown.contains("no message with this id"), "{unknown}");
