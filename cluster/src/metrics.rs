@@ -24,7 +24,8 @@ pub(crate) const APPLIED_ENTRIES: &str = "heliograph_cluster_applied_entries";
 pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
 /// Free bytes on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
-/// Metadata changes that a peer has applied but this node has not.
+/// Name of the gauge for how far this node's cluster metadata is behind a peer's, as a number of
+/// changes.
 pub(crate) const METADATA_LAG: &str = "heliograph_cluster_metadata_lag_changes";
 /// Bytes read by the scrubber.
 pub(crate) const SCRUB_BYTES_TOTAL: &str = "heliograph_cluster_scrub_bytes_total";
@@ -82,7 +83,8 @@ pub(crate) const SESSION_PANICS_TOTAL: &str = "heliograph_cluster_session_panics
 pub(crate) const REQUESTS_IN_FLIGHT: &str = "heliograph_cluster_requests_in_flight";
 /// Requests rejected because too many were in flight.
 pub(crate) const REQUESTS_SHED_TOTAL: &str = "heliograph_cluster_shed_requests_total";
-/// Requests retried on another node, or on the same node after a backoff.
+/// Name of the counter of requests to shard leaders that this node had to retry. A retry goes to
+/// another node, or to the same node after a backoff.
 pub(crate) const REQUESTS_REROUTED_TOTAL: &str = "heliograph_cluster_rerouted_requests_total";
 /// Name of the counter of ephemeral frames (client data that is never stored) that were forwarded
 /// to the node to which the recipient is connected.
@@ -272,7 +274,8 @@ pub const HISTOGRAMS: &[(&str, &str)] = &[
     (CHECKPOINT_SECONDS, "Duration of a checkpoint"),
     (KEY_RETIREMENT_SECONDS, "Time from a key rotation until the old storage keys are destroyed"),
 ];
-/// Labeled metrics, each with its label name and the label values that are exported from startup.
+/// The metrics that have a label. Each tuple holds the metric name, the label name, and the label
+/// values that are exported from startup.
 pub const LABELS: &[(&str, &str, &[&str])] = &[
     (
         PLACEMENT_CHANGES_TOTAL,

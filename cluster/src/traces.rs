@@ -26,7 +26,8 @@ impl Tracer {
     /// Creates a tracer that samples the fraction `sample_ratio` (0 to 1) of all messages. Nodes
     /// with different ratios produce some incomplete traces.
     pub fn new(sample_ratio: f64, sink: Arc<dyn TraceSink>) -> Self {
-        // The cast saturates, so a ratio of 1 samples every message.
+        // A cast from `f64` to `u64` saturates. A `sample_ratio` of 1 therefore gives the threshold
+        // `u64::MAX`, which samples every message.
         Self { sink, sample_threshold: (sample_ratio * u64::MAX as f64) as u64 }
     }
 

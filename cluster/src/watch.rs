@@ -248,7 +248,8 @@ mod tests {
             let first_borrow = reader.borrow();
             let writer = Arc::clone(&reader);
             std::thread::spawn(move || writer.send_replace(2));
-            // `try_read` starts to fail once the writer is waiting for the lock.
+            // Wait until the writer thread is waiting for the lock. From that moment, `try_read`
+            // fails.
             while reader.shared.state.try_read().is_some() {
                 std::thread::yield_now();
             }
@@ -289,8 +290,8 @@ mod tests {
         let sender = Sender::new(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
-        // Tokio runs more than 32 tasks before it resumes this one, so all receivers are waiting by
-        // then.
+        // Spawn 32 tasks that wait for a change. After the yield below, Tokio runs all 32 tasks
+        // before it resumes the test. All receivers are therefore waiting when the value changes.
         for number in 0..32 {
             let (mut receiver, woken) = (sender.subscribe(), Arc::clone(&woken));
             tasks.push(tokio::spawn(async move {

@@ -84,7 +84,7 @@ pub(super) async fn start_backup(
             return cuts.collect();
         }
         tracing::info!(
-            "a leader change or a timeout interrupted the start of the backup snapshots, \
+            "could not start the backup snapshots because of a leader change or a timeout, \
              retrying"
         );
     }
@@ -175,11 +175,11 @@ pub(super) async fn read_blob_chunk(
     match blobs.read_chunk((GroupId(group), BlobId(id), chunk), deadline, Some).await {
         Ok(chunk) => Ok(chunk),
         Err(BlobReadError::NotFound) => Ok(Bytes::new()),
-        // No replica has the blob, so fail the backup. If the backup left the blob out, a restore
-        // would treat the blob's message as acknowledged.
+        // Every copy of the blob is lost, so fail the backup. Leaving the blob out would hide the
+        // loss: a restore assumes that a message without its blob was acknowledged.
         Err(BlobReadError::Lost) => Err(AdminError::BlobLost(group)),
-        // An operator accepted the loss of the blob after this backup's snapshot was taken. This
-        // backup fails, but the next backup succeeds.
+        // An operator accepted the loss of the blob after this backup's snapshot was taken, so the
+        // snapshot still needs the blob. Fail this backup. The next backup will not need the blob.
         Err(BlobReadError::WrittenOff) => Err(AdminError::Conflict),
         Err(BlobReadError::Unavailable) => Err(AdminError::BlobUnavailable(group)),
     }

@@ -30,7 +30,8 @@ const MAX_ZONE_BYTES: usize = 64;
 /// a command for the metadata group.
 #[derive(Clone, Copy, Debug, Default)]
 struct CommandInputs {
-    /// The node's current boot id. Used for a drain that lasts until the node restarts.
+    /// The random id of the current process of the node to be drained. A drain that lasts until a
+    /// restart ends when this id changes.
     boot_id: u64,
     /// The features that all members support. Used to finish an upgrade.
     features: u64,
@@ -144,8 +145,8 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::BadState => AdminError::NotJoined,
-        // The settings were validated before the command was proposed. The only remaining cause of
-        // `BadSetting` is that there are too many quota overrides.
+        // This node validated the settings before it proposed the command. `BadSetting` can
+        // therefore only mean that too many devices have an individual quota.
         O::BadSetting => AdminError::TooManyQuotas,
         _ => AdminError::Conflict,
     }
@@ -196,8 +197,8 @@ fn to_metadata_command(
     }
 }
 
-/// Returns `true` if the node is leaving or only invited and has no replicas, so that its member
-/// entry can be removed.
+/// Returns `true` if the node can be deleted from the member list at once. The node must have no
+/// replicas, and its state must be `Leaving` or `Invited`.
 fn can_deregister(topology: &Topology, node: NodeId) -> bool {
     let Some(member) = topology.member(node) else { return false };
     let mut groups = std::iter::once(&topology.metadata).chain(&topology.shards);

@@ -23,8 +23,9 @@ use crate::{
     shard::{handle::ShardHandle, time::WallClocks},
 };
 
-/// Maximum number of blobs per shard that one request marks as permanently lost. Checking one blob
-/// with every replica takes a few milliseconds, and the request must finish before its deadline.
+/// Maximum number of blobs per shard that one request marks as permanently lost. The limit lets the
+/// request finish before its deadline, because asking all replicas about one blob takes a few
+/// milliseconds.
 const MAX_WRITE_OFF_BATCH_SIZE: usize = 64;
 
 /// Maximum number of dead-lettered messages that one node lists in its report of pending issues
@@ -67,8 +68,8 @@ impl AdminHandler {
         })
     }
 
-    /// Handles an admin request from a peer or from this node. Returns `None` if the outcome is
-    /// unknown.
+    /// Handles an admin request from a peer or from this node. Returns `None` if it is unknown
+    /// whether the request took effect.
     pub(super) async fn handle_request(
         &self,
         request: AdminRequest,
@@ -118,8 +119,8 @@ impl AdminHandler {
         }
     }
 
-    /// Marks a batch of blobs that no replica has as permanently lost, in a shard that this node
-    /// leads.
+    /// Finds blobs that are missing from every replica of the shard, and marks a batch of these
+    /// blobs as permanently lost. This node must lead the shard.
     async fn accept_blob_loss(&self, shard: ShardId, deadline: Instant) -> Option<AdminResponse> {
         let handle = self.replicas.shards.get(shard).filter(|shard| shard.fence().is_some());
         let Some((handle, group)) = handle.zip(self.replicas.group(group_of(shard))) else {

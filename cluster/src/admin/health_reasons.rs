@@ -52,7 +52,8 @@ pub(super) fn health_reasons(
     reasons
 }
 
-/// Returns why a node degrades the cluster, if it does.
+/// Returns the reason why this node makes the cluster's health degraded. Returns `None` if the node
+/// causes no problem.
 fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
     let id = node.id;
     let problem = |group: &GroupStatus| {

@@ -1,4 +1,5 @@
-//! Operations that the leader of the metadata group, or of every shard, carries out.
+//! Admin operations that only a Raft leader can carry out. Each operation is sent either to the
+//! leader of the metadata group or to the leaders of all shards.
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::admin::{AdminError, ClockAction};
@@ -14,7 +15,7 @@ use crate::metadata::{
     group_ids::{METADATA_GROUP, group_of},
 };
 
-/// Makes the leader of the metadata group start a rebalance now.
+/// Asks the leader of the metadata group to start spreading the replicas evenly over the nodes now.
 pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
     client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     match client.call_leader(METADATA_GROUP, Lane::Urgent, &AdminRequest::Rebalance, deadline).await
@@ -46,8 +47,9 @@ pub(super) async fn adjust_clock(
     join_all(requests).await.into_iter().sum()
 }
 
-/// Makes the leader of every shard mark a batch of blobs that no replica has as permanently lost.
-/// Returns the total number of blobs marked.
+/// Asks each shard's leader to accept the loss of blobs that are missing from every replica. Each
+/// leader marks one batch of such blobs as permanently lost. Returns the total number of marked
+/// blobs.
 pub(super) async fn accept_blob_loss(
     client: &AdminClient,
     deadline: Instant,

@@ -29,8 +29,8 @@ use crate::{
 /// Maximum time that a status request waits for a leaderless group to get a new leader. Drains and
 /// restarts transfer leadership within milliseconds, which should not be reported as an outage.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for a peer to build the cluster status: one leadership transfer and one round of
-/// reports.
+/// Maximum time that a peer needs to build the cluster status. The peer may wait for one leadership
+/// transfer, and then collects a report from every node.
 const PEER_STATUS_TIMEOUT: Duration = LEADER_TRANSFER_TIMEOUT.saturating_add(REPORT_TIMEOUT);
 
 /// The node's implementation of [`ClusterAdmin`].
@@ -84,8 +84,8 @@ impl AdminService {
 
     /// Fetches the cluster status from a peer if this node's disk has failed or stalled.
     ///
-    /// Without a working disk, this node cannot apply metadata changes. A status built here would
-    /// never show that a drain or a replica move has completed.
+    /// Without a working disk, this node cannot apply metadata changes. If this node built the
+    /// status itself, the status would never show that a drain or a replica move has completed.
     async fn status_from_peer(&self, deadline: Instant) -> Option<ClusterStatus> {
         let membership = &self.client.membership;
         if self.health.disk.is_operational() {

@@ -123,8 +123,9 @@ impl BackupSnapshots {
         Some(AdminResponse::Frozen(PendingSnapshot { group: id.0, node, applied }))
     }
 
-    /// Writes a backup snapshot. Sends the applied position on `frozen_tx` once the state is
-    /// frozen, and the result on `result_tx` at the end.
+    /// Writes a snapshot of a Raft group for a backup. As soon as the snapshot's contents are
+    /// captured, sends the snapshot's log position on `frozen_tx`. When the write has finished,
+    /// sends the result on `result_tx`.
     async fn write_snapshot(
         self: Arc<Self>,
         group: Arc<RaftGroup>,
@@ -143,8 +144,8 @@ impl BackupSnapshots {
                 let last_applied = meta.last_log_id.as_ref().map(position);
                 let (term, index) = last_applied
                     .map_or((0, 0), |last_applied| (last_applied.term, last_applied.index));
-                // Read one byte of the snapshot. The store keeps a snapshot that is being read, so
-                // writing the next snapshot will not delete this one.
+                // Read one byte to protect this snapshot from deletion. The store keeps a snapshot
+                // that is being read, even after a newer snapshot is written.
                 let (snapshots, pinned) =
                     (Arc::clone(&self.replicas.stores.snapshots), info.clone());
                 let _ = spawn_blocking(move || snapshots.read_chunk(&pinned, 0, 1)).await;

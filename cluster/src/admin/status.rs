@@ -29,8 +29,8 @@ use crate::{
 
 /// Time without heartbeats after which a node is shown as gone. A restart takes less time.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of voters that is always enough for the metadata group to count as healthy. The placement
-/// controller gives the group five voters only while five nodes are available.
+/// Number of voters with which the metadata group counts as fully replicated. The group may have
+/// five voters instead, but only while five nodes are available.
 const MIN_META_VOTERS: u8 = 3;
 
 /// The inputs from which the cluster status is built.
@@ -260,7 +260,7 @@ mod tests {
         let nodes = [1, 2, 3].map(NodeId);
         Topology {
             version: 7,
-            // Node 2 left, and joined again.
+            // Node 2 is last in the member list, as if it had left the cluster and joined again.
             members: [1, 3, 2].map(member).to_vec(),
             metadata: Placement::initial(&nodes),
             shards: vec![Placement::initial(&nodes)],
@@ -328,7 +328,11 @@ mod tests {
         assert_eq!((status.topology_version, status.reported_by), (7, 3));
         assert_eq!(status.health, ClusterHealth::Healthy);
         assert_eq!(status.moves, []);
-        assert_eq!(status.progress, None, "the metadata leader reported no progress");
+        assert_eq!(
+            status.progress, None,
+            "the status should show no rebalance progress, because the metadata leader reported \
+             none"
+        );
         let leads: Vec<_> =
             status.nodes.iter().map(|node| (node.leader_count, node.replica_count)).collect();
         assert_eq!(leads, [(1, 2), (1, 2), (0, 2)]);

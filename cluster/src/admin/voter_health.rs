@@ -97,8 +97,8 @@ impl VoterChange<'_> {
             if self.placement.is_voter(node) && !self.placement.reseeding.contains(&node) {
                 return unhealthy.get(&node).copied();
             }
-            // This node will get a new replica, which becomes a voter only after it has caught up.
-            // Check only the health of the node.
+            // The node has no up-to-date replica of this group yet. Its new replica becomes a voter
+            // only after catching up, so only the health of the node itself matters here.
             reports
                 .get(&node)
                 .map_or(Some(HealthProblem::Unreachable), |report| node_health(report).problem())
@@ -126,8 +126,9 @@ impl VoterCheck {
         })
     }
 
-    /// Returns one value for each planned change of voters: `true` if the change is safe to make
-    /// now. Logs the reason when a change is postponed.
+    /// Checks which of the planned changes of Raft voters are safe to make now. Returns one value
+    /// per change, which is `true` if the change is safe. Logs the reason when a change is
+    /// postponed.
     pub(crate) async fn check(&self, changes: &[VoterChange<'_>]) -> Vec<bool> {
         let mut nodes = BTreeSet::new();
         for change in changes.iter().filter(|change| change.removed().next().is_some()) {
@@ -153,7 +154,8 @@ impl VoterCheck {
                 tracing::warn!(
                     group = change.group.0,
                     ?unhealthy,
-                    "replica move postponed because it would leave no healthy majority"
+                    "replica move postponed because it would leave no healthy majority in the \
+                     Raft group"
                 );
             }
             false

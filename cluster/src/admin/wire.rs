@@ -24,7 +24,8 @@ pub(crate) enum AdminRequest {
     Report,
     /// Starts a rebalance. Sent to the leader of the metadata group.
     Rebalance,
-    /// Waits briefly for writes to a group's files to finish. Sent to the group's leader.
+    /// Waits for a short time until the group has finished writing its checkpoint or snapshot. Sent
+    /// to the group's leader.
     #[serde(rename = "Rest")]
     WaitUntilIdle {
         /// The id of the Raft group.
@@ -53,7 +54,7 @@ pub(crate) enum AdminRequest {
     /// Waits until the node has written a backup snapshot that it started.
     #[serde(rename = "Copy")]
     WaitForSnapshot {
-        /// The snapshot to wait for.
+        /// Identifies the backup snapshot that is being written.
         cut: PendingSnapshot,
     },
     /// Reads a chunk of a backup snapshot that the node stores.
@@ -65,13 +66,14 @@ pub(crate) enum AdminRequest {
         /// The byte offset of the chunk in the snapshot.
         offset: u64,
     },
-    /// Marks a batch of blobs that no replica has as permanently lost. Sent to the shard's leader.
+    /// Accepts the loss of blobs that are missing from every replica. The shard's leader receives
+    /// this request and marks one batch of such blobs as permanently lost.
     AcceptBlobLoss {
         /// The id of the shard.
         shard: u16,
     },
-    /// Confirms or resets the date that a shard uses to expire data, after the wall clock has
-    /// jumped. Sent to the shard's leader.
+    /// Resolves a jump of the wall clock. The request confirms or resets the date by which a shard
+    /// expires data. Sent to the shard's leader.
     AdjustClock {
         /// The id of the shard.
         shard: u16,
@@ -91,7 +93,8 @@ pub(crate) enum AdminRequest {
         #[serde(rename = "how")]
         action: DeadLetterAction,
     },
-    /// Requests the status of the whole cluster. Release 0.2 rejects this request.
+    /// Requests the status of the whole cluster. A node that runs Heliograph 0.2 rejects this
+    /// request.
     Status,
 }
 
@@ -138,7 +141,8 @@ pub(crate) enum AdminResponse {
     ClockAdjusted(bool),
     /// [`AdminRequest::AdjustClock`] failed because no majority of the nodes agrees on the time.
     ClocksDisagree,
-    /// The response to [`AdminRequest::ListPendingIssues`].
+    /// The node's problems that an operator must resolve, in response to
+    /// [`AdminRequest::ListPendingIssues`].
     #[serde(rename = "Stuck")]
     PendingIssues(NodePendingIssues),
     /// The number of dead letters that [`AdminRequest::Resolve`] retried or discarded.

@@ -33,11 +33,11 @@ impl ReferencedBlob {
     }
 }
 
-/// Copies a shard's blobs from the backup to the node's blob store. The backup must contain
-/// `expected` of the blobs that the shard's rows reference.
+/// Copies a shard's blobs from the backup to the node's blob store. `expected` is the number of
+/// blobs that the backup must contain for this shard.
 ///
-/// The backup lacks a blob if the blob's message was acknowledged or expired while the backup was
-/// taken. This function removes such messages from the shard.
+/// A message may have been acknowledged or may have expired while the backup was taken. The backup
+/// then lacks that message's blob, so this function removes the message from the shard.
 pub(crate) fn restore_blobs(
     group: GroupId,
     rows: &mut impl RowsWrite,
@@ -62,10 +62,11 @@ pub(crate) fn restore_blobs(
                         BlobOwner::Message(mailbox, priority, seq) => {
                             orphaned.push((mailbox, (priority, seq)))
                         }
-                        // The blob was deleted before the backup finished. If an entity (such as an
-                        // upload) referenced the blob, the entity handles the missing blob itself.
-                        // If a message was waiting to be copied to a linked device, that device
-                        // gets the message without content.
+                        // The backup lacks this blob because it was deleted before the backup
+                        // finished. Remove the shard's record of the blob. An entity that
+                        // referenced the blob, such as an upload, handles its absence itself. A
+                        // message that was waiting to be copied to a linked device arrives without
+                        // content.
                         BlobOwner::EntityRow(..) | BlobOwner::Outbox(..) => {
                             remove_missing(rows, blob)
                         }

@@ -24,11 +24,11 @@ use crate::{
     raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
 };
 
-/// Size in bits of the number that a restore adds to every Raft term in the backup.
+/// Size in bits of the offset that a restore adds to every Raft term in the backup.
 ///
-/// The number is a hash of the backup id and the cluster configuration. Nodes that are restored
-/// from different backups or configurations therefore get different terms. The probability of a
-/// collision is 1 in 16 million.
+/// The offset is a hash of the backup id and the cluster configuration. Nodes that are restored
+/// from different backups or configurations therefore get different terms. With this size, two
+/// hashes are equal with a probability of 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
 
 /// The result of restoring one node.
@@ -386,7 +386,7 @@ mod tests {
         let mut restoring = Box::pin(restore(manifest, store, None, config, &stores, |_| {}));
         let summary = loop {
             tokio::select! {
-                biased; // Check for completion before syncing again.
+                biased; // Check whether the restore has finished before syncing the log again.
                 summary = &mut restoring => break summary?,
                 () = tokio::task::yield_now() => {
                     log.sync();

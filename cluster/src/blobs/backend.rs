@@ -39,8 +39,8 @@ use crate::{
 /// Maximum duration of an upload: one day.
 const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
-/// Maximum number of concurrent blob copies between shards. An unresponsive shard can block one
-/// copy from each other shard.
+/// Maximum number of blobs that this node copies between shards at the same time. Each shard can
+/// have one copy blocked by a destination shard that does not respond.
 const MAX_CONCURRENT_COPIES: usize = 32;
 
 /// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
@@ -121,8 +121,9 @@ impl ClusterBlobs {
             commit_deadline_ms(blob) >= self.writer.shard_time.shard_time_ms(shard);
         match self.writer.replicate_chunk(shard, put, deadline).await {
             Ok(_) => Ok(()),
-            // This node's estimate of the shard's clock was too early, so the upload's deadline had
-            // already passed. The estimate is now corrected, and a new upload will succeed.
+            // The replicas rejected the upload as expired, because this node underestimated the
+            // time on the shard's clock when it set the upload's deadline. The estimate is now
+            // corrected, so the client can start a new upload.
             Err(ChunkWriteError::ClockBehind) if lease_seems_valid => Err(BlobError::Unavailable),
             Err(ChunkWriteError::ClockBehind) => Err(BlobError::Gone),
             Err(ChunkWriteError::NoSpace) => Err(BlobError::NoSpace),

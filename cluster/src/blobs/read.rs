@@ -53,7 +53,8 @@ pub(crate) struct BlobReader {
     local: Arc<LocalBlobs>,
     /// Limits chunk downloads to [`MAX_CONCURRENT_TRANSFERS`].
     download_permits: Semaphore,
-    /// The time of the last log line about a lost blob, and the number of reads not logged since.
+    /// Rate-limits the logging of failed reads of lost blobs. Holds the time of the last log line,
+    /// and the number of such reads since then.
     lost_reads: Mutex<(Option<Instant>, u64)>,
 }
 

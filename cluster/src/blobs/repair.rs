@@ -57,7 +57,7 @@ const PAGE_SIZE: usize = 128;
 /// Maximum number of blobs fetched from other replicas at a time. Fetches have their own semaphore,
 /// so that two nodes that fetch from each other cannot deadlock.
 const MAX_CONCURRENT_FETCHES: usize = 4;
-/// Maximum time for another replica to return a chunk.
+/// Timeout for fetching one blob chunk from one other replica.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Total time allowed for fetching one chunk, as a multiple of `FETCH_TIMEOUT`. This allows one
 /// timeout for each replica of the largest possible group.
@@ -71,8 +71,8 @@ const AUDIT_FILES_PER_TICK: usize = 1024;
 /// Minimum number of blob files per replica whose existence is checked in each tick. This minimum
 /// lets the check make progress even on a node with many replicas.
 const MIN_AUDIT_FILES: usize = 8;
-/// Cost of searching for a lost blob again, counted as this many checks of local files against the
-/// limit per tick. The search sends two requests to every replica.
+/// Cost of asking the other replicas again for a lost blob, which takes two requests to every
+/// replica. The unit is one check of a local file, as in `AUDIT_FILES_PER_TICK`.
 const AUDIT_LOST_COST: usize = 16;
 /// Delay between two passes that check whether a replica's blob files exist. Without the delay, an
 /// idle node would check its files continuously.
@@ -81,8 +81,9 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
 /// for a majority, so the remaining replicas often lack the blob for a moment.
 const ALARM_DELAY: Duration = Duration::from_secs(2);
 
-const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching \
-    them from other replicas. If this persists, start the nodes that are down.";
+const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching them from other \
+     replicas. If this alarm stays active, start the nodes that are down, because they may have \
+     the missing blobs.";
 
 /// The progress of blob repair for one replica.
 #[derive(Debug, Default)]
@@ -90,8 +91,9 @@ struct RepairState {
     /// The blob id at which the next search for missing blobs starts. The replica has all blobs
     /// with lower ids, except those listed in `suspects`.
     scan_from: Option<BlobId>,
-    /// The number of snapshots that the replica had installed when this repair state was created.
-    /// If the number changes, the repair starts over.
+    /// The number of Raft snapshots that the replica had installed when this repair state was
+    /// created. If the replica installs another snapshot, the blob repair starts from the
+    /// beginning.
     snapshot_installs: u64,
     last_gc: Option<Instant>,
     /// Blobs with ids below `scan_from` that were found missing or corrupt. A blob stays in this
@@ -108,7 +110,7 @@ struct RepairState {
     /// The blob id at which the background check for deleted blob files continues, or `None`
     /// between two passes of that check.
     audit_cursor: Option<BlobId>,
-    /// The time at which the last audit of blob files ended.
+    /// The time at which the background check for deleted blob files last ran.
     last_audit: Option<Instant>,
     /// The node's list of alarms, to which the repair adds alarms for `group`.
     alarms: Alarms,
@@ -133,16 +135,16 @@ impl RepairState {
             return self.alarms.clear(AlarmKind::BlobsLost, self.group);
         }
         let detail = format!(
-            "No replica has a copy of {} blob(s) per listed shard (large messages or files). \
-             Copy the files back \
-             from a backup, or run `heliograph cluster accept-blob-loss --yes-lose-data`.",
+            "No replica has a copy of {} blob(s) in each listed shard. Blobs are large messages \
+             or files. Copy the files back from a backup. To accept their loss instead, run \
+             `heliograph cluster accept-blob-loss --yes-lose-data`.",
             self.lost.len()
         );
         self.alarms.raise(AlarmKind::BlobsLost, self.group, detail);
     }
 
-    /// Returns the next blob rows whose files should be checked for existence. Checking them costs
-    /// about as much as checking `budget` files.
+    /// Returns the next blobs for the background check that detects deleted blob files. `budget` is
+    /// the approximate number of files to check, and limits how many blobs are returned.
     fn next_audit_page(
         &mut self,
         group: &RaftGroup,
@@ -163,8 +165,8 @@ impl RepairState {
         self.last_audit = Some(Instant::now());
         page.truncate(end.unwrap_or(page.len()));
         page.retain(|(_, row)| !row.is_written_off());
-        // Remove blobs in this page's id range from `lost` if they are no longer referenced, or if
-        // an operator has accepted their loss.
+        // Update the set `lost` for the blob ids that this page covers. A blob leaves the set if
+        // the shard no longer references it, or if an operator has accepted its loss.
         let range = self.lost.range(from..).copied();
         let range = range.take_while(|blob| self.audit_cursor.is_none_or(|end| *blob < end));
         let resolved = range.filter(|blob| page.binary_search_by_key(blob, |row| row.0).is_err());
@@ -176,8 +178,8 @@ impl RepairState {
 
     /// Prepares a search for missing blobs, and returns the blob id at which the search starts.
     ///
-    /// `suspects` holds blobs that could not be read. Those with a lower id than the returned id
-    /// are remembered, so that they can be checked individually.
+    /// `suspects` holds blobs that could not be read. The search skips all ids below its start, so
+    /// suspects with such ids are stored and checked one by one.
     fn start_scan(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
         self.suspects.extend(suspects);
         if self.suspects.len() >= MAX_SUSPECTS {
@@ -252,8 +254,8 @@ impl BlobRepairer {
             for group in groups {
                 if group.id != METADATA_GROUP && !self.health.disk.has_failed() {
                     let repairer = Arc::clone(&self);
-                    // The repair task does not need to be canceled. It exits at once if another
-                    // task is already repairing this replica.
+                    // There is no need to track or cancel this task. If an earlier task is still
+                    // repairing the replica, the new task exits at once.
                     tokio::spawn(async move { repairer.tick(&group, budget).await });
                 }
             }
@@ -276,9 +278,9 @@ impl BlobRepairer {
     async fn tick(&self, group: &Arc<RaftGroup>, budget: usize) {
         let repair_state = self.repair_state(group);
         let Ok(mut repair_state) = repair_state.try_lock() else { return };
-        // Read the blob rows before the repair, and check their files after the repair. A
-        // successful repair leaves no transfer pending for these rows, so a file that is absent
-        // afterward must have been deleted.
+        // To detect deleted blob files, first read the blob rows, then repair the replica, and then
+        // check the files. After a successful repair, the replica has fetched all blobs in these
+        // rows. A file that is still absent must therefore have been deleted.
         let page = repair_state.next_audit_page(group, budget).unwrap_or_default();
         let was_complete = self.repair_replica(group, &mut repair_state).await.is_some();
         let (lost, page): (Vec<_>, Vec<_>) =
@@ -291,7 +293,8 @@ impl BlobRepairer {
         }
         deleted.into_iter().for_each(|blob| self.local.mark_suspect(group, blob));
         repair_state.update_alarms();
-        // An operator may have copied the files back to one of the replicas.
+        // Try again to fetch the lost blobs, because an operator may have copied their files back
+        // to one of the replicas.
         for (blob, row) in lost {
             if self.repair_blob(group, (blob, &row)).await == Some(RepairOutcome::Done) {
                 repair_state.lost.remove(&blob);
@@ -359,8 +362,8 @@ impl BlobRepairer {
             return Some(index);
         }
         repair_state.complete_at = None;
-        // The rest of this function is safe to cancel at any `.await`, because `repair_state` keeps
-        // a record of the blobs that still need to be checked.
+        // The rest of this function is safe to cancel at any `.await`. `repair_state` records which
+        // blobs still need to be checked, so the next call checks them.
         let from = repair_state.start_scan(suspects.unwrap_or_default());
         if repair_state.last_gc.is_none_or(|last_gc| last_gc.elapsed() >= GC_INTERVAL) {
             self.local.collect_garbage(group, now_ms).await?;
@@ -421,8 +424,8 @@ impl BlobRepairer {
         (blob, row): (BlobId, &BlobRow),
         repair_state: &mut RepairState,
     ) -> Option<bool> {
-        // Do not fetch a blob that is known to be lost. `tick` searches for lost blobs again, at a
-        // limited rate.
+        // Do not try to fetch a blob that is known to be missing from every replica. The function
+        // `tick` asks for such blobs again, at a limited rate.
         let is_lost = row.is_written_off() || repair_state.lost.contains(&blob);
         if is_lost || self.local.has_all_chunks(group.id, (blob, row)).await {
             return Some(true);
@@ -447,9 +450,9 @@ impl BlobRepairer {
         let mut outcome = self.fetch_missing_chunks(group, (blob, row)).await?;
         if outcome == RepairOutcome::Done && !self.local.has_all_chunks(group.id, (blob, row)).await
         {
-            // All chunks exist, but one is left over from another attempt at the upload. The
-            // checksum of the whole blob does not show which chunk is wrong, so fetch all chunks
-            // again from a single replica.
+            // All chunks exist, but the blob's checksum is wrong because one chunk comes from
+            // another attempt to upload the blob. The checksum does not show which chunk is wrong,
+            // so fetch all chunks again from a single replica.
             outcome = RepairOutcome::Unavailable;
             for node in replica_nodes(&self.membership, group.id) {
                 if node != self.membership.local_id()
@@ -513,7 +516,8 @@ impl BlobRepairer {
         Some(self.local.has_all_chunks(group.id, (blob, row)).await)
     }
 
-    /// Fetches the missing chunks of an uncommitted upload from the other replicas.
+    /// Completes the local copy of a blob that is still being uploaded, by fetching its missing
+    /// chunks from the other replicas.
     pub(super) async fn complete_upload(
         &self,
         group: &Arc<RaftGroup>,
@@ -553,11 +557,13 @@ impl BlobRepairer {
 /// The result of an attempt to repair a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RepairOutcome {
-    /// The local replica now has the blob, or no longer references it.
+    /// The blob needs no further repair. Either the local replica now has the blob, or the shard no
+    /// longer references the blob.
     Done,
     /// A chunk is still missing. Another replica may have the chunk, but did not send it.
     Unavailable,
-    /// At least one chunk is absent from every replica. The other chunks were repaired.
+    /// The blob is lost, because at least one of its chunks is missing from every replica. Its
+    /// other chunks were repaired.
     Lost,
 }
 
@@ -570,11 +576,11 @@ mod tests {
         let blob = |until_ms| blob_id(until_ms, 7);
         let mut repair_state = RepairState::default();
         repair_state.scan_from = Some(blob_id(100, 0));
-        // Blob 200 has a higher id than `scan_from`. The scan will check it anyway, so it is not
-        // kept in `suspects`.
+        // Report blobs 3 and 200 as unreadable. The scan starts at id 100 and will reach blob 200
+        // anyway, so only blob 3 is stored in `suspects`.
         assert_eq!(repair_state.start_scan([blob(3), blob(200)].into()), blob_id(100, 0));
         // Start a second scan without finishing the first, as if the first had been canceled.
-        // `suspects` must keep the blobs of both scans.
+        // `suspects` must keep the unreadable blobs that were reported for both scans.
         repair_state.start_scan([blob(5)].into());
         assert_eq!(repair_state.suspects, [blob(3), blob(5)].into());
         let overflow = (0..MAX_SUSPECTS as u64).map(blob).collect();
@@ -582,7 +588,7 @@ mod tests {
         assert_eq!(
             repair_state.start_scan(BTreeSet::new()),
             blob_id(0, 0),
-            "the full scan must stay pending until it completes"
+            "a scan of all blobs should be repeated until one such scan completes"
         );
     }
 }

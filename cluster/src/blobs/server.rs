@@ -1,4 +1,5 @@
-//! Serves blob RPCs for this node's replicas.
+//! Handles requests to store, read and check the blobs (files and large messages) of this node's
+//! replicas.
 
 use std::sync::Arc;
 
@@ -38,12 +39,13 @@ impl BlobServer {
         })
     }
 
-    /// Handles a blob RPC whose service tag has been removed. Returns `None` to reject the request.
+    /// Handles a peer's blob request. The caller has already removed the first byte, which selects
+    /// the service. Returns `None` to reject the request.
     pub(crate) async fn handle_rpc(self: Arc<Self>, request: Bytes) -> Option<Bytes> {
         let response = self.handle_request(wire::decode(&request)?).await?;
-        // Release 0.2 cannot decode `FileMissing`, and would understand `NotFound` to mean that the
-        // blob was deleted on purpose. Reject the request instead, which safely makes the reading
-        // node retry.
+        // Until `LostBlobs` is enabled, the peer may run Heliograph 0.2, which cannot decode
+        // `FileMissing`. Sending `NotFound` would wrongly mean that the blob was deleted on
+        // purpose. Reject the request instead, so that the peer retries.
         if response == BlobResponse::FileMissing
             && !self.membership.is_feature_enabled(Feature::LostBlobs)
         {

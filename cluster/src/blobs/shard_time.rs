@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use crate::{model::ShardId, process::Process, replicas::Replicas, shard::handle::ShardHandle};
 
-/// Estimates the time of any shard, with or without a local replica.
+/// Estimates the current time on a shard's replicated clock, even if this node has no replica of
+/// the shard.
 pub(crate) struct ShardTimeEstimator {
     process: Arc<Process>,
     replicas: Arc<Replicas>,
-    /// For each shard, the time on the shard's clock that a replica reported when it rejected an
-    /// upload, and the instant at which that report arrived.
+    /// The latest reading of each shard's clock, with the instant at which the reading arrived. A
+    /// replica sends such a reading when it rejects a blob upload as expired.
     reported: Mutex<BTreeMap<ShardId, (u64, Instant)>>,
 }
 
@@ -38,8 +39,9 @@ impl ShardTimeEstimator {
         };
         let local_ms = match self.replicas.shards.get(shard) {
             Some(replica) => estimate(&replica),
-            // This node has no replica of the shard. A jump of the wall clock affects all shards in
-            // the same way, so the clocks of the other local shards give the best estimate.
+            // This node has no replica of the shard, so estimate its clock from the shards that do
+            // have a replica here. That works because a jump of the wall clock affects all shards
+            // in the same way.
             None => self.replicas.shards.all().iter().map(estimate).max().unwrap_or(wall_ms),
         };
         local_ms.max(self.reported_ms(shard).unwrap_or(0))

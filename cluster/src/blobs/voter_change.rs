@@ -26,8 +26,8 @@ use crate::{
 const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl BlobServer {
-    /// Checks that the future `voters` have enough of the shard's blobs to replace the current
-    /// voters. Returns `None` if blobs are missing.
+    /// Prepares a change of the shard's voters, by checking that `voters` will still have every
+    /// blob on a majority. Returns `None` if blobs are missing.
     ///
     /// On success, the leader accepts no new blobs until the returned guard is dropped.
     pub(crate) async fn prepare_voter_change(
@@ -36,14 +36,14 @@ impl BlobServer {
         voters: &BTreeSet<u64>,
     ) -> Option<BlobPauseGuard> {
         let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
-        // Run a first check while new blobs are still accepted. A replica may need a long time to
-        // fetch blobs or apply entries, and the pause should be short.
+        // Check the future voters once before pausing new blobs. A replica may need a long time to
+        // fetch blobs or apply entries, and waiting for that here keeps the pause short.
         if !self.wait_until_complete(group, voters, 0, deadline).await {
             return None;
         }
         let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
-        // Commit a command that does nothing. It is applied after all earlier proposals, so the
-        // applied index read below includes every blob that they reference.
+        // Wait for all earlier proposals, by committing a command that does nothing. The applied
+        // index that is read next then covers every blob that those proposals reference.
         let shard = self.replicas.shards.get(shard_of(group.id)?)?;
         shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
         let index = group.state.applied().index();

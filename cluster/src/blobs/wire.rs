@@ -19,7 +19,8 @@ const HEADER_BYTES: usize = 64;
 /// A blob request to a node that has a replica of the group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum BlobRequest {
-    /// Stores a chunk. The response is `Stored`, `NoSpace` or `LeaseExpired`.
+    /// Stores one chunk of a blob. The response is the `BlobResponse` variant `Stored`, `NoSpace`
+    /// or `LeaseExpired`.
     Put { group: GroupId, blob: BlobId, index: u32, chunk: Bytes },
     /// Reads one chunk of a blob. The response is the `BlobResponse` variant `Chunk`, `NotFound`,
     /// `FileMissing` or `WrittenOff`.
@@ -29,8 +30,8 @@ pub(crate) enum BlobRequest {
     /// `Root`.
     #[serde(rename = "Root")]
     GetRoot { group: GroupId, blob: BlobId, chunk_count: u32, fetch_missing: bool },
-    /// Checks that the replica has applied its log up to `index` and has every referenced blob. The
-    /// response is `Complete`.
+    /// Asks whether the replica has applied its log up to `index` and has every blob that its data
+    /// references. The response is `BlobResponse::Complete`.
     #[serde(rename = "IsWhole")]
     IsComplete { group: GroupId, replica: u64, index: u64 },
     /// Deletes the chunks of an aborted upload. The response is `NotFound`.
@@ -57,7 +58,8 @@ pub(crate) enum BlobResponse {
     /// The replica does not have the chunk, and the shard has no record of the blob.
     #[serde(rename = "Missing")]
     NotFound,
-    /// The replica's Raft id and the blob's root checksum. `root` is `None` if a chunk is missing.
+    /// The checksum of a whole blob, from the replica with the Raft id `replica`. `root` is `None`
+    /// if that replica lacks a chunk of the blob.
     #[serde(rename = "Has")]
     Root { replica: u64, root: Option<Bytes> },
     /// Whether the replica has every blob up to the requested log index.
@@ -90,8 +92,8 @@ pub(super) fn encode_response(response: &BlobResponse) -> Bytes {
     service_tag::encode_into(Vec::with_capacity(HEADER_BYTES + bytes), VERSION, response)
 }
 
-/// Decodes a message whose service tag has been removed. Returns `None` for an unknown version or a
-/// malformed message.
+/// Decodes a blob request or response, starting at its version byte. Returns `None` for an unknown
+/// version or a malformed message.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (version, body) = bytes.split_first()?;
     (*version == VERSION).then(|| rmp_serde::from_slice(body).ok())?

@@ -33,16 +33,18 @@ use crate::{
 /// committed. This is far longer than any request takes. A blob that is not referenced by then is
 /// deleted.
 const UPLOAD_TTL: Duration = Duration::from_secs(10 * 60);
-/// Extra time to wait for more replicas to store a chunk while a shard's voters are changing.
+/// Extra time to wait for more replicas to store a blob chunk while a shard's voters are changing.
 ///
-/// The wait applies when a majority of only one voter set, old or new, has the chunk. The other set
-/// may be the one that counts, because this node learns of a completed change with a delay.
+/// The writer waits if the chunk is on a majority of the old voters or of the new voters, but not
+/// of both. This node learns of a completed change late, so it cannot tell which of the two sets is
+/// in effect.
 const NEW_VOTER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The reason why a chunk was not stored on a majority of the replicas.
 pub(super) enum ChunkWriteError {
-    /// The upload's deadline had already passed on the shard's clock. This node has corrected its
-    /// estimate of that clock, so a retry with a new blob id will be accepted.
+    /// The replicas rejected the upload as expired, because this node underestimated the time on
+    /// the shard's clock. The estimate is now corrected, so a retry with a new blob id will be
+    /// accepted.
     ClockBehind,
     /// The replicas have no disk space for blobs.
     NoSpace,
@@ -204,8 +206,8 @@ impl BlobWriter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuorumCoverage {
     None,
-    /// A majority of either the current voters or the planned voters has the chunk, but not a
-    /// majority of both.
+    /// Only one of the two voter sets, current or planned, has the chunk on a majority of its
+    /// replicas.
     Partial,
     /// A majority of the current voters has the chunk, and so does a majority of the planned
     /// voters.
@@ -255,7 +257,7 @@ mod tests {
         assert_eq!(
             quorum_coverage(&placement, &stored_on(&[(1, 0), (4, 0)])),
             QuorumCoverage::None,
-            "an earlier incarnation of node 4 must not count"
+            "a chunk stored by an older replica on node 4 must not count toward the majority"
         );
     }
 }

@@ -51,12 +51,13 @@ pub struct CheckpointConfig {
     pub max_age: Duration,
     /// Memtable size in bytes above which a Raft group is checkpointed immediately.
     pub max_memtable_bytes: usize,
-    /// Number of log bytes that triggers a snapshot. The count covers the entries that all groups
-    /// have appended since their last snapshots.
+    /// Total size of new log entries, in bytes, that triggers a snapshot. The total covers the
+    /// entries that all groups have appended since their last snapshots.
     ///
-    /// The count must also exceed twice the total size of those snapshots.
+    /// A snapshot is triggered only if this total is also more than twice the total size of the
+    /// existing snapshots.
     ///
-    /// This value also limits the log that is kept after a snapshot for followers that lag
+    /// This value also limits how much of the log is kept after a snapshot, for followers that lag
     /// slightly. Each group keeps at most this value divided by the number of groups.
     pub snapshot_log_bytes: u64,
     /// Number of log entries since a group's last snapshot that triggers a new one, regardless of
@@ -69,15 +70,17 @@ pub struct CheckpointConfig {
 impl Default for CheckpointConfig {
     fn default() -> Self {
         Self {
-            // Crash recovery replays at most 30 s of the log.
+            // With a checkpoint every 30 s, a node replays at most 30 s of log entries after a
+            // crash.
             max_age: Duration::from_secs(30),
             // With 16 shards, the changes buffered in memory total about 128 MiB, which is far
             // below a node's memory budget.
             max_memtable_bytes: 8 * 1024 * 1024,
-            // Each snapshot rewrites a group's whole state, so snapshots should be rare.
+            // This threshold is large so that snapshots are rare, because each snapshot rewrites a
+            // group's whole state.
             snapshot_log_bytes: 256 * 1024 * 1024,
-            // Each log entry needs about 50 bytes of memory, so 200,000 entries need about 10 MiB
-            // per group.
+            // Limit the number of entries between snapshots, because each log entry needs about 50
+            // bytes of memory. 200,000 entries need about 10 MiB per group.
             snapshot_entries: 200_000,
             max_snapshot_age: Duration::from_secs(60 * 60),
         }
@@ -126,8 +129,8 @@ impl Default for RaftConfig {
             heartbeat_interval: Duration::from_millis(500),
             election_timeout_min: Duration::from_secs(2),
             election_timeout_max: Duration::from_secs(4),
-            // One transfer can saturate a link. A second one makes progress if the first peer is
-            // slow.
+            // One snapshot transfer can already use the whole network bandwidth. Allow two, so that
+            // one slow peer does not block all transfers.
             max_concurrent_snapshots: 2,
         }
     }
@@ -174,8 +177,9 @@ pub struct Config {
     /// Storage key rotation interval. Acknowledged messages become unreadable on this node's disk
     /// after this interval plus the time needed to re-encrypt live data.
     pub key_rotation_interval: Duration,
-    /// The time after which the cluster accepts a forward jump of the wall clock as correct without
-    /// an operator, if the clock has not been set back. Only simulations change this value.
+    /// Time after which the cluster accepts a forward jump of the wall clock as correct. Until
+    /// then, an operator can correct the clock or confirm the jump. Only simulations change this
+    /// value.
     pub clock_jump_confirm_delay: Duration,
     /// Source of the process information that is shown to operators.
     pub host: Arc<dyn Host>,
@@ -222,15 +226,18 @@ impl Config {
         let config = openraft::Config {
             cluster_name: "heliograph".to_owned(),
             heartbeat_interval: millis(self.raft.heartbeat_interval - HEARTBEAT_LEAD_TIME),
-            // Under load, replication traffic makes separate heartbeats unnecessary.
+            // Skip a Raft heartbeat if log entries were sent to the follower recently, because
+            // those entries serve the same purpose.
             heartbeat_min_interval: Some(millis(self.raft.heartbeat_interval / 2)),
             election_timeout_min: millis(self.raft.election_timeout_min),
             election_timeout_max: millis(self.raft.election_timeout_max),
             snapshot_policy: openraft::SnapshotPolicy::Never,
-            // A follower that lags slightly catches up faster from the log than from a snapshot.
+            // Keep some log entries after a snapshot, because a follower that lags slightly catches
+            // up faster from the log than from the snapshot.
             max_in_snapshot_log_to_keep: 1000,
             purge_batch_size: 256,
-            // Send a snapshot only if the entries that a follower needs have been purged.
+            // Never send a snapshot only because a follower is far behind. Send one only if the
+            // entries that the follower needs have been purged.
             replication_lag_threshold: u64::MAX,
             max_payload_entries: 64,
             install_snapshot_timeout: 20_000,
@@ -289,12 +296,12 @@ pub enum ConfigError {
     #[error("members must list the initial nodes of the cluster")]
     NoMembers,
     /// The list of initial members contains a node id twice.
-    #[error("members lists a node id twice")]
+    #[error("members lists a node id twice: give each initial node its own id")]
     DuplicateMember,
     /// The shard count is not between 1 and 256.
     #[error("shards must be 1 to 256, not {shards}")]
     InvalidShardCount {
-        /// The configured number of shards.
+        /// The invalid number of shards from the configuration.
         shards: u16,
     },
     /// The replica count is not 1, 3 or 5.
@@ -312,7 +319,9 @@ pub enum ConfigError {
     KeyEpochTooShort,
     /// The Raft heartbeat interval is too short or is inconsistent with the election timeouts.
     #[error(
-        "raft timings must satisfy 500 ms <= heartbeat-interval and 2 x heartbeat-interval < election-timeout-min < election-timeout-max"
+        "raft timings must satisfy all of these rules: heartbeat-interval is at least 500 ms, \
+         election-timeout-min is more than twice heartbeat-interval, and election-timeout-max \
+         is more than election-timeout-min"
     )]
     InvalidRaftTimings,
 }

@@ -22,16 +22,16 @@ use crate::{
     rpc::node_wire::{NodeRequest, NodeResponse, ProbeResult},
 };
 
-/// Number of bootstrap retries for which a node waits for its metadata replica to catch up before
-/// it sends another join request. These retries take slightly longer than a typical leader
-/// election.
+/// Number of startup rounds between two join requests, while this node waits for its metadata
+/// replica to catch up. Together, these rounds take slightly longer than a typical leader election.
 const REJOIN_AFTER_ROUNDS: u32 = 30;
 /// Timeout for one probe or join attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between bootstrap attempts, before jitter.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes this node, and each of its replicas, a member of the cluster.
+/// Creates a new cluster or joins an existing one. Also requests a re-seed (a new copy from the
+/// leader) for corrupt local replicas.
 pub(crate) struct Bootstrap {
     process: Arc<Process>,
     membership: Arc<Membership>,
@@ -71,15 +71,15 @@ impl Bootstrap {
                             self.membership.clear_discovered_peers();
                             return Ok(());
                         }
-                        // The local metadata replica is not catching up, perhaps because the
-                        // cluster has replaced it. Send a join request to learn which incarnation
-                        // (generation) of the replica this node should run.
+                        // The local metadata replica is not catching up. The cluster may have
+                        // replaced it with a newer generation (incarnation). Send a join request,
+                        // because the response says which generation this node must run.
                         if rounds % REJOIN_AFTER_ROUNDS == REJOIN_AFTER_ROUNDS - 1 {
                             self.join().await?;
                         }
                     }
-                    // The node is not admitted yet, or its metadata replica has not received the
-                    // admission yet.
+                    // The local metadata does not list this node as admitted yet, so send a join
+                    // request.
                     Some(_) => self.join().await?,
                     None => {}
                 },
@@ -93,7 +93,8 @@ impl Bootstrap {
                 match self.membership.is_initial_member() {
                     true => {
                         tracing::info!(
-                            "waiting for the other initial members, or for a quorum of them"
+                            "waiting for the other initial members to start; a new cluster \
+                             needs all of them, and an existing cluster needs a quorum"
                         )
                     }
                     false => tracing::info!(
@@ -104,7 +105,7 @@ impl Bootstrap {
             }
             let delay = RETRY_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
             tokio::select! {
-                biased; // Poll the topology before the timer, so that the next round sees changes.
+                biased; // Check for a topology change first, so that the next iteration sees it.
                 changed = topology.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(delay) => {}
             }
@@ -130,9 +131,9 @@ impl Bootstrap {
             }
             let deadline = Instant::now() + JOIN_TIMEOUT;
             match self.metadata.call(member.id, &NodeRequest::Probe, deadline).await {
-                // The cluster already exists, so join it. If this node was admitted with a
-                // different disk, the join fails. If the disk is the same, the node has lost only
-                // its metadata replica.
+                // The cluster already exists, so join it. The join fails if the cluster admitted
+                // this node earlier with a different data directory. With the same data directory
+                // it succeeds, because the node has lost only its metadata replica.
                 Ok(NodeResponse::Probe(ProbeResult::CallerAdmitted | ProbeResult::Formed)) => {
                     return self.join().await;
                 }
@@ -213,8 +214,9 @@ impl Bootstrap {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
             }
-            // Older releases did not record the id of a member's data directory, so the id cannot
-            // match. Accept the mismatch if this node has a metadata log.
+            // The id of this node's data directory does not match the id that the cluster recorded.
+            // That is expected if an older release admitted the node, because older releases
+            // recorded no id. Ignore the mismatch if this node still has its metadata log.
             Ok(NodeResponse::Outcome(MetadataOutcome::StorageIdMismatch))
                 if self.has_metadata_log() =>
             {
@@ -240,7 +242,8 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a probe, join or propose request from a peer.
+    /// Handles a peer's request to learn whether a cluster exists, to join the cluster, or to
+    /// propose a metadata command.
     pub(crate) async fn handle_request(
         &self,
         from: NodeId,
@@ -283,8 +286,8 @@ impl Bootstrap {
                 }
                 ProposeResult::Applied(MetadataOutcome::WouldLoseMajority(_)) => tracing::error!(
                     group = group.0,
-                    "cannot re-seed corrupt replica, too few healthy replicas remain; repair the \
-                 other replicas first"
+                    "cannot re-seed corrupt replica, too few healthy replicas remain in its \
+                     Raft group; repair the other replicas first"
                 ),
                 ProposeResult::NotApplied if !std::mem::replace(&mut has_warned, true) => {
                     tracing::warn!(

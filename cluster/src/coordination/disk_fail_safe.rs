@@ -62,7 +62,7 @@ impl FailSafe {
         for group in groups {
             tokio::spawn(async move {
                 if let Err(error) = group.raft.shutdown().await {
-                    tracing::debug!(group = group.id.0, %error, "Raft had already stopped");
+                    tracing::debug!(group = group.id.0, %error, "Raft had already stopped when the disk failure was handled");
                 }
             });
         }
@@ -88,8 +88,8 @@ impl FailSafe {
                     "low disk space, rejecting new messages and giving up leaderships; free some \
                  disk space"
                 );
-                // Announce the status before transferring leaderships, or peers would transfer them
-                // back.
+                // Tell the peers about the low disk space before giving up any leadership.
+                // Otherwise the peers would transfer the leaderships back to this node.
                 self.heartbeats.send();
             }
             (true, false) => tracing::info!(

@@ -20,11 +20,12 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout after which a leadership transfer is retried, with another node if possible.
 ///
-/// A transfer normally takes a few milliseconds. The shard accepts no proposals meanwhile, so this
-/// must be well below the 1 s that a request may wait.
+/// A transfer normally takes a few milliseconds. The shard accepts no proposals during a transfer,
+/// so this timeout must be well below the 1 s that a request may wait.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Timeout for reporting to the metadata leader that a drained node has restarted.
+/// Timeout for the request that tells the metadata leader that this node has restarted, which ends
+/// the node's drain.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the restart is reported again. The local metadata replica normally applies the
 /// change within this time.
@@ -39,7 +40,8 @@ pub(crate) fn start(membership: &Membership, health: &NodeHealth, heartbeats: &H
     }
 }
 
-/// Reactivates this node if its previous process was drained for a restart.
+/// Ends the drain of this node after a restart, if an operator drained the node only until that
+/// restart.
 pub(crate) async fn undrain_after_restart(
     process: Arc<Process>,
     membership: Arc<Membership>,

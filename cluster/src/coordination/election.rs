@@ -27,7 +27,8 @@ const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
 /// Time between the elections that successive followers start after a leader fails. The followers
 /// start one after another in a fixed order, which avoids split votes.
 const DELAY_PER_RANK: Duration = Duration::from_millis(150);
-/// Maximum number of campaigns before a follower falls back to Raft's election timeout.
+/// Maximum number of elections that a follower starts early. After these attempts, the follower
+/// waits for Raft's normal election timeout.
 const MAX_CAMPAIGNS: u32 = 4;
 /// Time that followers wait after startup for an existing leader before they campaign.
 ///
@@ -77,15 +78,16 @@ impl Elections {
         })
     }
 
-    /// Expires a dead leader's lease on this follower, then campaigns after a delay based on its
-    /// rank.
+    /// Starts an election to replace a dead leader. First makes this follower stop honoring the
+    /// dead leader's lease. Then waits for a delay that differs for each follower, to avoid split
+    /// votes.
     pub(crate) async fn replace_leader(self: Arc<Self>, group: Arc<RaftGroup>, dead: NodeId) {
         if self.process.stopping.is_cancelled() {
             return;
         }
         group.expire_leader_lease().await;
         if self.health.disk.is_degraded() {
-            return; // A node with a degraded disk may vote but must not lead.
+            return; // A node with a failed, stalled or full disk may vote but must not lead.
         }
         let Some(rank) = self.rank(&group, Some(dead)) else { return };
         let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
@@ -123,7 +125,8 @@ impl Elections {
             }
             group.expire_leader_lease().await;
             let Some(rank) = self.rank(&group, None) else { return };
-            // Nodes do not start simultaneously, so even the first-ranked node waits one step.
+            // Nodes do not start at the same moment, so even the node that campaigns first waits
+            // for one `DELAY_PER_RANK`.
             tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
             if group.current_leadership() == leadership {
                 group.trigger_election().await;
@@ -135,8 +138,8 @@ impl Elections {
     /// Starts an election for a group that has no known leader. Each voter first waits for a
     /// different delay, to avoid split votes.
     ///
-    /// The election cannot violate a leader lease. A node that knows no leader has already voted
-    /// for another candidate since it last followed a leader.
+    /// This election cannot conflict with a valid leader lease. A node that knows no leader has
+    /// already voted for another candidate, so it no longer supports the previous leader's lease.
     pub(crate) async fn campaign_if_leaderless(self: Arc<Self>, group: Arc<RaftGroup>) {
         let leadership = group.current_leadership();
         let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
@@ -185,8 +188,9 @@ impl Elections {
         None
     }
 
-    /// Transfers each leadership to the group's preferred leader if that replica is ready. A node
-    /// that must not lead transfers to any eligible voter.
+    /// Transfers the leadership of each group that this node leads to the group's preferred leader,
+    /// if that replica has caught up. If this node must give up its leaderships, any voter that is
+    /// able to lead may be chosen.
     pub(crate) async fn balance_leaders(&self) {
         let Some(topology) = self.membership.topology() else { return };
         if self.membership.is_draining() || self.health.disk.is_degraded() {
@@ -232,10 +236,11 @@ impl Elections {
         }
     }
 
-    /// Retries leadership transfers whose target died or did not take over in time.
+    /// Retries each leadership transfer whose target node died or did not become leader in time.
     ///
-    /// The retry goes to another live voter, or to the same one if there is no other. Without it,
-    /// the group would accept no proposals until a follower's election timeout.
+    /// The retry goes to another live voter if there is one, and otherwise to the same voter.
+    /// Without a retry, the group would accept no proposals until a follower's election timeout
+    /// expires.
     pub(crate) async fn retry_transfers(&self) {
         let pending = self.transfers.lock().clone();
         for (id, in_flight) in pending {
@@ -245,8 +250,8 @@ impl Elections {
                 Some(leader)
                     if leader == self.membership.local_id()
                         && leadership.term == in_flight.term => {}
-                // The target node of the transfer is still being elected or is not active as leader
-                // yet, so keep waiting.
+                // The leadership transfer is still in progress, because no new leader is active
+                // yet. Keep waiting.
                 _ if !group.has_active_leader() => continue,
                 _ => {
                     self.transfers.lock().remove(&id);

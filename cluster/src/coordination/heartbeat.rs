@@ -68,8 +68,9 @@ impl Heartbeats {
         // immediately. The node may do so only if it leads no group, or two leaders would be active
         // at once.
         let holds_no_lease = self.replicas.all_groups().iter().all(|group| !group.is_leader());
-        // Peers treat a node that lists itself as failed as dead. That is too drastic for low disk
-        // space, so use the heartbeat's status field for that case if the peers support it.
+        // A node that lists itself as failed in its heartbeat is treated as dead by its peers. Low
+        // disk space does not justify that, so report it in the heartbeat's status field instead.
+        // If the peers do not support that status, list this node as failed anyway.
         let is_degraded = !is_disk_operational
             || (self.health.disk.is_low_on_space() && !self.reports_low_space());
         if is_degraded && holds_no_lease {
@@ -120,8 +121,8 @@ impl Heartbeats {
         }
     }
 
-    /// Returns `true` if this node is low on disk space and its peers support that heartbeat
-    /// status.
+    /// Returns `true` if this node should report low disk space in its heartbeats. That requires
+    /// the disk to be low on space, and all peers to understand the `LowSpace` status.
     fn reports_low_space(&self) -> bool {
         self.health.disk.is_low_on_space()
             && self.membership.is_feature_enabled(Feature::HeartbeatDiskSpace)
@@ -173,8 +174,8 @@ impl Heartbeats {
                         let members = group.raft.voter_ids().chain(group.raft.learner_ids());
                         let peer_replicas: Vec<u64> =
                             members.filter(|id| node_of(*id) == node).collect();
-                        // Resume replication to the reconnected node without waiting for the
-                        // backoff.
+                        // The node has reconnected, so make Raft replicate to it at once instead of
+                        // waiting for the retry backoff.
                         let _ = group.raft.trigger().reset_backoff(peer_replicas).await;
                     }
                 });
@@ -190,7 +191,8 @@ impl Heartbeats {
         }
     }
 
-    /// Announces new suspicions and starts elections for groups whose leader is dead.
+    /// Reacts to the failure detector's results. Tells the peers which nodes this node now suspects
+    /// of having failed, and starts elections in groups whose leader is dead.
     fn on_liveness_changes(&self, changes: LivenessChanges) {
         if changes.is_empty() {
             return;
@@ -204,20 +206,22 @@ impl Heartbeats {
         if !changes.suspected.is_empty() {
             ::metrics::counter!(metrics::SUSPICIONS_TOTAL)
                 .increment(changes.suspected.len() as u64);
-            // Announce the suspicion now instead of in 500 ms, because peers need it to declare the
-            // node dead.
+            // Send a heartbeat now instead of in 500 ms, to report the suspected node. Peers need
+            // this second opinion before they declare that node dead.
             self.send();
         }
         for node in changes.dead {
             for group in self.replicas.all_groups() {
-                // Include leaderless groups, whose election may have depended on the dead node's
-                // vote.
+                // Start an election in each group that the dead node led. Do the same in groups
+                // without a leader, because their election may have been waiting for the dead
+                // node's vote.
                 if group.current_leadership().leader.is_none_or(|leader| leader == node) {
                     tokio::spawn(Arc::clone(&self.elections).replace_leader(group, node));
                 }
             }
             let elections = Arc::clone(&self.elections);
-            // Redirect leadership transfers that targeted the dead node.
+            // If a leadership was being transferred to the dead node, transfer it to another node
+            // instead.
             tokio::spawn(async move { elections.retry_transfers().await });
         }
     }

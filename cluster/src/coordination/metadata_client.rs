@@ -16,7 +16,8 @@ use crate::{
 
 /// Timeout for one request to a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of nodes to try when looking for the leader: the largest metadata group plus one.
+/// Maximum number of nodes to try when looking for the metadata leader. The value is one more than
+/// the size of the largest metadata group.
 const MAX_ATTEMPTS: usize = 8;
 
 /// The result of proposing a metadata command.
@@ -123,7 +124,8 @@ impl MetadataClient {
                 let topology = self.membership.topology();
                 let member = topology.as_ref().and_then(|topology| topology.member(from));
                 if topology.is_some() && !member.is_some_and(|member| member.admitted) {
-                    // A node that is invited but not yet admitted may not propose commands.
+                    // Reject the command, because only a node that has joined the cluster may
+                    // propose commands. An invitation is not enough.
                     return Some(NodeResponse::Outcome(MetadataOutcome::NotAdmitted(from)));
                 }
                 self.propose_locally(&command).await
@@ -137,8 +139,9 @@ impl MetadataClient {
         storage_id: [u8; 16],
         token: Option<JoinToken>,
     ) -> Option<NodeResponse> {
-        // The local metadata may be out of date. That is safe: the metadata state machine rejects
-        // an `Admit` command that carries an outdated incarnation number for the node.
+        // Using the local metadata is safe even if it is out of date. The `Admit` command would
+        // then carry an old generation number (incarnation) for the node, and the metadata state
+        // machine would reject the command.
         let Some(topology) = self.membership.topology() else {
             return Some(NodeResponse::NotLeader(None));
         };

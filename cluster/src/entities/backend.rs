@@ -36,8 +36,8 @@ pub(crate) struct ClusterEntityBackend {
     pub(crate) watches: Arc<WatchClient>,
 }
 
-/// Maximum time that a request waits for the `Entities` feature. A new cluster needs a moment to
-/// enable the feature.
+/// Maximum time that an entity request waits for the cluster to enable the `Entities` feature. A
+/// new cluster enables the feature shortly after it is formed.
 const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClusterEntityBackend {

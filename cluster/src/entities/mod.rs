@@ -1,8 +1,9 @@
-//! Implements [`heliograph_cluster_api::entities`] on top of the relay.
+//! Implements [`heliograph_cluster_api::entities`] on top of the relay. An entity is a named set of
+//! rows that change together, such as an account.
 //!
-//! This module routes entity reads and changes to shard leaders, reports changes to watchers, and
-//! dispatches messages between entities. `relay::leader::entities` serves the requests on the
-//! leader.
+//! This module sends entity reads and changes to shard leaders, notifies the tasks that watch
+//! entities, and delivers messages between entities. The leader's side is in
+//! `relay::leader::entities`.
 
 mod backend;
 mod gauges;

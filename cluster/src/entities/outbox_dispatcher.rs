@@ -124,8 +124,8 @@ impl OutboxDispatcher {
                 jobs.extend(queue.try_start(DispatchJob::Send(shard, to), now));
                 from = ShardId(to.0 + 1);
             }
-            // Search the inbox from the entity at which the previous scan stopped, then from the
-            // beginning, so that no entity is starved.
+            // Search the shard's inbox for entities with waiting messages. Start where the previous
+            // search stopped and then wrap around, so that every entity is served eventually.
             for mut after in [queue.cursor(shard), None] {
                 while queue.has_capacity(shard)
                     && let Some(entity) = queries::next_inbox_entity(rows, after.as_ref())?
@@ -176,8 +176,9 @@ impl OutboxDispatcher {
             if messages.is_empty() {
                 return Ok(());
             }
-            // A backup pauses the outbox, and messages queued after the pause began must not be
-            // sent. So check for the pause only after reading the batch of messages.
+            // Check whether a backup has paused this shard's messages to other shards. Check only
+            // after reading the batch, because the batch must not contain messages that were queued
+            // after the pause began.
             self.check_backup_barrier(fence)?;
             self.copy_blob((from, to), &mut messages).await?;
             let deadline = Instant::now() + STEP_TIMEOUT;
@@ -195,12 +196,15 @@ impl OutboxDispatcher {
                 _ => return Err(JobError::Unavailable),
             };
             if last.is_none_or(|last| last + 1 < first_seq) {
-                // The receiving shard lacks messages that the sending shard has already deleted
-                // from its outbox. This happens if one of the two shards was restored or recovered.
+                // Messages were lost: the receiving shard lacks messages that the sending shard has
+                // already deleted. This happens after one of the two shards was restored or
+                // recovered from a quorum loss. Restart the numbering of the messages (a new epoch)
+                // so that delivery can continue.
                 tracing::error!(
                     from = from.0,
                     to = to.0,
-                    "entity messages between shards were lost, starting a new outbox epoch"
+                    "entity messages between shards were lost, restarting the message numbering \
+                     of the sending shard"
                 );
                 let epoch = EntityCommand::StartEpoch;
                 propose(&handle, epoch).await?;
@@ -209,9 +213,9 @@ impl OutboxDispatcher {
             if last.is_some_and(|last| last < last_sent) {
                 return Err(JobError::Unavailable);
             }
-            // Do not delete sent messages from the outbox during a backup. If the receiving shard
-            // accepted a message after the backup began, the message must remain in this shard's
-            // snapshot.
+            // Do not delete sent messages from the outbox while a backup is starting. The receiving
+            // shard's snapshot may not contain these messages, so the sending shard's snapshot must
+            // keep them.
             self.check_backup_barrier(fence)?;
             let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
             propose(&handle, sent).await?;
@@ -287,8 +291,9 @@ impl OutboxDispatcher {
                     };
                     (reason, error.to_string())
                 }
-                // Retryable errors include rows written by a newer release. Leave the message for a
-                // leader that can read those rows.
+                // The error is temporary, so keep the message and retry later. For example, a newer
+                // release may have written the entity's rows, and a later leader will be able to
+                // read them.
                 Err(ChangeError::Failed(error)) if error.is_retryable() => {
                     return Err(JobError::Unavailable);
                 }

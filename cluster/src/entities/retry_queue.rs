@@ -27,7 +27,8 @@ const RESCAN_DELAY: Duration = Duration::from_millis(500);
 /// A job that delivers entity messages for a shard that this node leads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DispatchJob {
-    /// Sends the entity messages that wait in the first shard's outbox to the second shard.
+    /// Sends waiting entity messages from one shard to another. Contains the sending shard and the
+    /// receiving shard.
     Send(ShardId, ShardId),
     /// Passes the messages that wait in the shard's inbox for this entity to the entity's handler.
     Receive(ShardId, EntityAddress),
@@ -56,8 +57,8 @@ pub(super) enum JobOutcome {
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
     running: BTreeSet<DispatchJob>,
-    /// The failure count and retry time of each failed delivery job. The time becomes `None` when
-    /// it has passed and a search of the job's shard has started.
+    /// For each failed delivery job, the number of failures and the time of the next retry. The
+    /// retry time is cleared once it has triggered a search of the job's shard.
     backoffs: BTreeMap<DispatchJob, (u32, Option<Instant>)>,
     /// For each shard, the entity at which the last search for inbox messages stopped.
     cursor: BTreeMap<ShardId, EntityAddress>,
@@ -115,17 +116,18 @@ impl RetryQueue {
         }
     }
 
-    /// Schedules a later search of the shard for entity messages. Without this timer, nothing might
-    /// trigger another search.
+    /// Schedules a later search of the shard for entity messages. The timer is needed because there
+    /// may be no other event that triggers a search.
     pub(super) fn postpone(&mut self, shard: ShardId, now: Instant) {
         self.postponed.insert(shard, now + RESCAN_DELAY);
     }
 
-    /// Called when a search of the shard for entity messages starts. Clears the shard's retry times
-    /// that have passed.
+    /// Called when a search of the shard for entity messages starts. Clears the retry times of the
+    /// shard's failed jobs, if those times have passed.
     ///
-    /// Each retry time must trigger only one search. Otherwise searches would repeat endlessly if
-    /// the failed job has no work left, or cannot start because too many jobs are running.
+    /// This makes each retry time trigger only one search. Otherwise a failed job that is not
+    /// restarted would trigger searches endlessly. A job is not restarted if it has no work left,
+    /// or if too many jobs are running.
     pub(super) fn on_scan_started(&mut self, shard: ShardId, now: Instant) {
         self.postponed.remove(&shard);
         for (_, (_, retry_at)) in self.backoffs.iter_mut().filter(|(job, _)| job.shard() == shard) {
@@ -133,8 +135,9 @@ impl RetryQueue {
         }
     }
 
-    /// Called after the whole shard was searched for entity messages. Forgets the failed jobs whose
-    /// retry time has passed: the search did not restart them, so they have no work left.
+    /// Called after the whole shard was searched for entity messages. Forgets each failed job that
+    /// was due for a retry but was not restarted by the search, because such a job has no work
+    /// left.
     pub(super) fn on_scan_completed(&mut self, shard: ShardId) {
         self.backoffs.retain(|job, (_, retry_at)| job.shard() != shard || retry_at.is_some());
     }
@@ -188,7 +191,8 @@ mod tests {
         assert_eq!(
             queue.try_start(job.clone(), retry_at),
             Some((job, 0)),
-            "a full scan should clear the failure count"
+            "a complete search of the shard should reset the failure count of a job that has no \
+             work left"
         );
     }
 
@@ -204,7 +208,11 @@ mod tests {
             assert_eq!(try_start(&mut queue, now), Some(failures));
             assert_eq!(try_start(&mut queue, now), None, "a running job should not start again");
             queue.finish(&job, JobOutcome::Failed(failures + 1), now);
-            assert_eq!(try_start(&mut queue, now), None, "a job in backoff should not start");
+            assert_eq!(
+                try_start(&mut queue, now),
+                None,
+                "a failed job should not start again before its retry time"
+            );
             let (retry_at, shard) = queue.next_retry().unwrap();
             assert_eq!(shard, ShardId(1));
             backoffs.push((retry_at - now).as_millis());

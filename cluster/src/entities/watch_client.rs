@@ -113,8 +113,9 @@ impl WatchClient {
             shard_watches.added.insert(entity.clone());
             shard_watches.notify.notify_one();
         }
-        // If this node already watches the entity at the leader, no registration will wake the new
-        // watcher. Mark the entity as changed now, so that the new watcher reads its current state.
+        // A new watcher must be woken once, so that it reads the entity's current state.
+        // Registering the entity with the leader normally does that. If the entity is already
+        // registered, mark it as changed here instead.
         let has_changed = AtomicBool::new(!shard_watches.added.contains(&entity));
         let signal = Arc::new(ChangeSignal { has_changed, waker: AtomicWaker::new() });
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
@@ -127,7 +128,8 @@ impl WatchClient {
         ))
     }
 
-    /// Polls the shard's leader for changes until no entity in the shard is watched.
+    /// Polls the shard's leader for changes to the entities that this node watches. Returns when
+    /// this node no longer watches any entity in the shard.
     async fn run_shard_watch(self: Arc<Self>, shard: ShardId) {
         let (mut lease, mut is_first, mut acked_seq) = (self.router.random(), true, 0);
         loop {

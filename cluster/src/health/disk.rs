@@ -11,8 +11,8 @@ use crate::watch;
 /// prevents leaderships from moving back and forth.
 const RECOVERY_THRESHOLD_PERCENT: u64 = 110;
 
-/// Free space required for new blobs, as a multiple of the minimum. Blobs are therefore rejected
-/// long before messages.
+/// Free disk space that is required to accept new blobs, as a multiple of the configured minimum
+/// free space. As the disk fills, large blobs are therefore rejected long before ordinary messages.
 const BLOB_HEADROOM_FACTOR: u64 = 3;
 
 /// Failure, stall and free space status of this node's disk.

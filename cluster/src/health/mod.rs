@@ -21,7 +21,8 @@ pub(crate) struct NodeHealth {
     pub(crate) alarms: Alarms,
     /// Whether every replica has caught up with its leader since this process started.
     pub(crate) has_caught_up: watch::Sender<bool>,
-    /// Groups whose blobs this process has checked, and tried to repair, at least once.
+    /// The Raft groups for which this node has searched for missing blobs, and tried to fetch them,
+    /// at least once since startup.
     pub(crate) checked_blobs: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -42,8 +43,8 @@ impl NodeHealth {
         !*self.has_caught_up.borrow()
     }
 
-    /// Returns `true` if this node has checked the group's blobs, and tried to fetch the missing
-    /// ones, at least once since startup.
+    /// Returns `true` if the blob repair has run for this group at least once since startup. The
+    /// repair searches for missing blobs and tries to fetch them.
     pub(crate) fn has_checked_blobs(&self, group: GroupId) -> bool {
         self.checked_blobs.lock().contains(&group)
     }

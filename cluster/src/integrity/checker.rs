@@ -34,22 +34,21 @@ pub(super) struct LocalRecord {
     pub(super) rolled_back: BTreeMap<GroupId, u32>,
 }
 
-/// For each peer, the id of its data directory and the highest counter value that it has reported
-/// for detecting disk rollbacks. Stored under [`PEER_COUNTERS_GROUP`].
+/// Maps each peer to the id of its data directory and to the highest value of its rollback
+/// detection counter. The log store keeps this map under [`PEER_COUNTERS_GROUP`].
 pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
 
 /// The counters of this node and its peers that reveal a disk rollback. Each node increases its own
 /// counter as it applies log entries.
 #[derive(Debug, Default)]
 pub(super) struct ProgressCounters {
-    /// The value of this node's rollback detection counter that was on disk when the process
-    /// started.
+    /// This node's rollback detection counter, as read from disk at startup.
     pub(super) at_start: u64,
     /// This node's rollback detection counter and list of rolled-back replicas, as last saved to
     /// disk.
     pub(super) local: LocalRecord,
-    /// The highest value of this node's counter that a peer remembered when a disk rollback was
-    /// detected. This node continues to count from that value.
+    /// The value from which this node's counter continues after a disk rollback. It is the highest
+    /// value of the counter that any peer remembered.
     pub(super) floor: u64,
     pub(super) peers: PeerRecord,
     /// Whether `peers` has changed since it was last saved.
@@ -68,11 +67,12 @@ pub(crate) struct IntegrityChecker {
     pub(super) membership: Arc<Membership>,
     pub(super) replicas: Arc<Replicas>,
     pub(super) health: Arc<NodeHealth>,
-    /// Whether the node writes the records for rollback detection to disk: its counters and the
-    /// summaries of applied entries. Release 0.2.0 cannot read these records.
+    /// Whether this node saves the data that detects disk rollbacks: its counters, and the
+    /// summaries of applied log entries. Saving must stay off while a downgrade is possible,
+    /// because Heliograph 0.2.0 cannot read this data.
     pub(crate) is_enabled: Arc<AtomicBool>,
-    /// The groups whose local replica has diverged and is being saved as a copy. The replica's data
-    /// must not be deleted until the copy is complete.
+    /// The groups for which this node is currently saving a copy of a diverged replica. The data of
+    /// such a replica must not be deleted until the copy is complete.
     pub(crate) copying: Mutex<BTreeSet<GroupId>>,
     pub(super) gate: Arc<RollbackGate>,
     pub(super) counters: Mutex<ProgressCounters>,
@@ -125,7 +125,8 @@ impl IntegrityChecker {
         }
     }
 
-    /// Returns the gate for the Raft RPCs of one local replica.
+    /// Returns the `ReplicaGate` of a local replica. The gate blocks the replica's Raft RPCs with a
+    /// peer until that peer has checked this node for a disk rollback.
     pub(crate) fn replica_gate(&self, group: GroupId, incarnation: u32) -> ReplicaGate {
         ReplicaGate { gate: Arc::clone(&self.gate), group, incarnation }
     }
@@ -156,7 +157,8 @@ pub(super) fn read_record<T: DeserializeOwned>(log: &dyn LogStore, group: GroupI
     rmp_serde::from_slice(&log.group(group).vote?).ok()
 }
 
-/// Stores a record as the vote of a reserved log group, and waits until it is durable.
+/// Saves `record` in the log store, and waits until it is durable. `group` is a reserved group id,
+/// and the record is stored in place of that group's Raft vote.
 pub(super) async fn write_record(
     log: &dyn LogStore,
     group: GroupId,

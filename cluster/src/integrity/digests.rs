@@ -19,7 +19,8 @@ use crate::{
     replicas::{QuarantineReason, ReplicaRequest},
 };
 
-/// The result of comparing the local digests with those of the other voters.
+/// The result of comparing the hashes (digests) of the local replica's data with the hashes from
+/// the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The local replica's data digest matches the digests of all responding voters, or of a
@@ -74,8 +75,8 @@ async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     match compare_digests(&group.state.digests(), is_voter, &peer_digests, voters.len()) {
         Verdict::Consistent => {}
         Verdict::Disputed => {
-            // Keep the alarm about differing replicas active long enough for the next comparison to
-            // renew it.
+            // The replicas differ and no majority decides between them, which raises an alarm. Keep
+            // the alarm active until the next periodic comparison can renew it.
             let expires_at = deadline + 2 * checker.process.config.checkpoint.max_age;
             checker.disputed.lock().insert(group.id, expires_at);
         }

@@ -1,9 +1,9 @@
-//! Compares the entries that a replica has applied (its *history*) with those of a peer, before
-//! Raft lets the two replicas exchange entries or votes.
+//! Checks that a replica and a peer have applied the same log entries, before Raft lets them
+//! exchange entries or votes.
 //!
-//! If the histories conflict, the replica does not follow the peer or vote for it. The replica
-//! discards its own data only if the peer is a leader with a valid lease, because a majority then
-//! has the peer's history.
+//! If their applied entries conflict, the replica does not follow the peer or vote for it. The
+//! replica discards its own data only if the peer is a leader with a valid lease, because the lease
+//! proves that a majority agrees with the peer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -63,9 +63,10 @@ pub(crate) async fn should_accept_rpc(
         return true;
     }
     let verdict = if is_from_leader && group.log.has_other_leader(&vote) {
-        // This replica has accepted a different leader for the same term. Treat that as a conflict
-        // even if both applied the same entries, as in an idle group. Raft would reject the new
-        // leader for the rest of the term, so the replica would never catch up.
+        // This replica has already accepted a different leader for the same term. Raft would reject
+        // the new leader for the rest of the term, so the replica would never catch up. Therefore
+        // treat this as a conflict, even if the replica and the new leader have applied the same
+        // entries.
         fetch_history(checker, group.id, peer, 0)
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
@@ -79,8 +80,9 @@ pub(crate) async fn should_accept_rpc(
             true
         }
         Verdict::Contained => true,
-        // The peer lacks entries. Pass on a vote request, or a request from a leader of an older
-        // term, because Raft itself rejects both.
+        // The peer lacks entries that the local replica has applied. It is still safe to give Raft
+        // the peer's request if it is a vote request or has an older term, because Raft rejects
+        // such requests itself.
         Verdict::Missing => !is_from_leader || term < group.log.term(),
         Verdict::Disputed => {
             checker.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);
@@ -98,10 +100,12 @@ pub(crate) async fn should_accept_rpc(
     }
 }
 
-/// Returns whether a stopped replica has applied entries that its shard's leader lacks.
+/// Returns whether a stopped replica has applied entries that its shard's leader lacks. Returns
+/// `None` if no leader with a valid lease responds.
 ///
-/// A replica that was replaced while its node was down gets no RPCs from the leader, so this check
-/// runs before its data is dropped. Returns `None` if no leader with a lease responds.
+/// This check runs before the replica's data is deleted. It is needed because the usual check runs
+/// only on RPCs from the leader. A replica that was replaced while its node was down gets no such
+/// RPCs.
 pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> Option<bool> {
     let log = GroupLog::open_existing(Arc::clone(&checker.replicas.stores.log), group).ok();
     let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
@@ -123,8 +127,8 @@ async fn compare_with_peer(
     log: &GroupLog,
     peer: NodeId,
 ) -> Option<(Verdict, bool)> {
-    // Read the term after the history of applied entries. Every entry in the history was then
-    // committed in that term or an earlier one.
+    // Read the summary of applied entries first and the Raft term second. This order guarantees
+    // that no entry in the summary was committed in a term later than `term`.
     let (local, term) = (log.history(), log.term());
     let Some(last) = local.last() else { return Some((Verdict::Contained, false)) };
     let peer_history = fetch_history(checker, group, peer, last.index).await?;
@@ -147,8 +151,8 @@ async fn fetch_history(
     }
 }
 
-/// Classifies a known conflict between the applied entries of the local replica and a peer. The
-/// local replica has diverged if the peer holds a leader lease. Otherwise the conflict is
+/// Decides who is wrong when the local replica and a peer have applied different entries. If the
+/// peer holds a leader lease, the local replica has diverged. Otherwise the conflict stays
 /// undecided.
 fn conflict_verdict(peer: &PeerHistory) -> Verdict {
     if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
@@ -170,7 +174,8 @@ fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory
     }
 }
 
-/// Describes a local replica to a peer that has applied the log up to `index`.
+/// Builds a summary of the log entries that a local replica has applied, so that a peer can compare
+/// its own entries. `index` is the last log index that the peer has applied.
 pub(super) async fn describe_replica(group: &RaftGroup, index: u64) -> Option<PeerHistory> {
     let (leased_term, history) = (group.leased_term(), group.log.history());
     let last_index = group.log.last_index().unwrap_or(0);

@@ -1,14 +1,16 @@
-//! Detection of rolled-back disks and diverged replicas, and recovery from both.
+//! Detects and repairs disks that were rolled back to an older state, and replicas whose data
+//! differs from the majority (*diverged* replicas).
 //!
-//! `docs/adr/0019-disk-rollback.md` explains the design. There are three lines of defense:
+//! `docs/adr/0019-disk-rollback.md` explains the design. There are three checks:
 //!
-//! - [`progress_counter`]: peers remember each node's progress counter. A node that returns with a
-//!   lower counter is re-seeded before it votes.
-//! - [`divergence`]: a replica compares its history with a leader's before it follows that leader.
-//! - [`digests`]: running replicas compare digests of their rows.
+//! - [`progress_counter`]: each node increases a counter on its disk, and its peers remember the
+//!   value. If a node returns with a lower value, its replicas are re-seeded before they vote.
+//! - [`divergence`]: before a replica follows a leader, it checks that both have applied the same
+//!   log entries.
+//! - [`digests`]: running replicas compare hashes of their rows.
 //!
-//! A diverged replica is copied by [`quarantine`] before it is re-seeded, and [`salvage`] replays
-//! the messages in the copy.
+//! Before a diverged replica is re-seeded, [`quarantine`] saves a copy of it. [`salvage`] later
+//! recovers the messages in that copy.
 
 mod checker;
 mod digests;

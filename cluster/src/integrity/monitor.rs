@@ -13,21 +13,24 @@ use crate::{metadata::features::Feature, raft::ShardObserver};
 
 /// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two passes of the integrity monitor. This limits its retries and disk
-/// writes to 50 per second. Raft traffic on a new connection waits for the next pass, which takes
-/// less time than one replication backoff.
+/// Minimum time between two passes of the background task that detects disk rollbacks. This limits
+/// the task's retries and disk writes to 50 per second.
+///
+/// Raft traffic on a new connection must wait for the next pass. That wait is shorter than one
+/// replication backoff.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Delay before another attempt to save a copy of a diverged replica. The delay is long because
 /// most failures need an operator to fix them.
 const COPY_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-const ROLLED_BACK_DETAIL: &str = "This node started from an older copy of its data directory. Its \
-    replicas do not vote until they are re-seeded, which needs a majority of the other nodes.";
-const COPYING_DETAIL: &str =
-    "The replica has diverged from the majority. It is being copied before it is re-seeded.";
-const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no majority decides which \
-    one is right. Start the nodes that are down.";
+const ROLLED_BACK_DETAIL: &str = "This node started from an older copy of its data directory. Its replicas do not vote until \
+     they are re-seeded (copied again from the leaders). Re-seeding needs a majority of the \
+     other nodes to be running.";
+const COPYING_DETAIL: &str = "The replica has diverged from the majority. The node is saving a copy of the replica, and \
+     will then replace the replica's data with the leader's.";
+const DISPUTED_DETAIL: &str = "The replica differs from another replica, and too few replicas are available to decide \
+     which one is right. Start the nodes that are down.";
 
 /// Runs the integrity monitor until the node stops. The monitor saves and exchanges the counters
 /// that detect disk rollbacks, and updates the alarms for rolled-back disks and diverged replicas.
@@ -45,7 +48,7 @@ pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
             if let Err(error) = writer.save(&checker).await {
                 // A debug message is enough. The log store reports the disk failure itself, and the
                 // node then stops voting.
-                tracing::debug!(%error, "failed to save the progress counters");
+                tracing::debug!(%error, "failed to save the counters that detect disk rollbacks");
             }
             progress_counter::report_to_peers(&checker);
             sleep(MIN_TICK_INTERVAL).await;
@@ -74,8 +77,8 @@ pub(crate) fn on_peer_connected(checker: &IntegrityChecker, peer: NodeId) {
 /// node's current state.
 pub(super) fn update_alarms(checker: &IntegrityChecker) {
     let (alarms, node) = (&checker.health.alarms, checker.membership.local_id().0);
-    // Holding the `disputed` lock also prevents two tasks from updating the alarms at the same
-    // time.
+    // Keep `disputed` locked for the whole function, so that two tasks cannot update the alarms at
+    // the same time.
     let mut disputed = checker.disputed.lock();
     match checker.gate.rolled_back.read().is_empty() {
         true => alarms.clear(AlarmKind::DiskRollback, None),
@@ -88,8 +91,9 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
     for (_, copy) in quarantine::list(checker.replicas.stores.log.as_ref()) {
         let detail = format!(
             "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
-             {node}` to recover its waiting messages. Other changes in the copy, such as key \
-             revocations, bans and settings, are lost and must be repeated."
+             {node}` to recover the undelivered messages in the copy. That command does not \
+             recover other changes, such as key revocations, bans and settings, so make those \
+             changes again."
         );
         details.insert(copy.group.0, detail);
     }

@@ -24,15 +24,15 @@ use crate::{
 };
 
 /// Minimum time between two increases of the counter that detects disk rollbacks. Each increase
-/// writes one small log record on every node. The counter may miss a rollback that loses less time
-/// than this.
+/// writes one small log record on every node. If a disk is rolled back by less than this time, the
+/// rollback may not be detected.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of peers for which a node stores the counter that detects disk rollbacks. Each
 /// peer takes up to 18 bytes, and all must fit in one 4 KB log record.
 const MAX_PEERS: usize = 220;
 
-/// Stores the counter that a peer reported for detecting disk rollbacks. Returns the highest value
-/// that this node has seen from the peer's current disk.
+/// Stores the value of a peer's rollback detection counter. Returns the highest value that this
+/// node has seen for the peer's current disk.
 pub(super) fn record_peer_counter(
     checker: &IntegrityChecker,
     peer: NodeId,
@@ -90,10 +90,10 @@ async fn report_to_peer(checker: Arc<IntegrityChecker>, peer: NodeId, counter: u
 
 /// Marks this node's replicas as rolled back to an older disk state, which blocks their Raft RPCs.
 ///
-/// A replica is not marked if it has already voted or appended entries since startup, together with
-/// peers that could not know of the rollback. That replica may belong to the only majority that has
-/// the newly accepted messages. If another replica later returns with conflicting older entries,
-/// that other replica detects the conflict.
+/// A replica is exempt if it has already voted or appended entries since startup, with peers that
+/// could not know of the rollback. Newly accepted messages may exist only on the majority that
+/// includes this replica, so the replica must be kept. If another replica later returns with
+/// conflicting older entries, that other replica detects the conflict.
 fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
     ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
     let log = checker.replicas.stores.log.as_ref();
@@ -104,8 +104,9 @@ fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
             checker.gate.rolled_back.write().insert(group, incarnation);
         }
     }
-    // A peer remembered this node's counter, which happens only after `Feature::RollbackDetection`
-    // is enabled. Enable the checks even if the rolled-back metadata does not show the feature.
+    // Enable rollback detection even if the local metadata does not show
+    // `Feature::RollbackDetection`, because that metadata was rolled back too. A peer remembered
+    // this node's counter, which proves that the feature is enabled.
     checker.enable();
     let mut counters = checker.counters.lock();
     counters.floor = counters.floor.max(highest);
@@ -123,7 +124,8 @@ pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
             Some(group) if is_required_for_quorum(&group) => {
                 tracing::warn!(
                     group = id.0,
-                    "keeping a rolled-back replica because its group has no majority without it"
+                    "keeping a rolled-back replica because its group has no majority without it \
+                     and therefore cannot replace it"
                 );
             }
             Some(_) => {
@@ -141,8 +143,8 @@ pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
     }
 }
 
-/// Returns `true` if the group has no majority without this replica, so that the replica cannot be
-/// re-seeded.
+/// Returns `true` if the group needs this replica's vote to form a majority. Such a replica cannot
+/// be re-seeded.
 fn is_required_for_quorum(group: &RaftGroup) -> bool {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
     voters.len() <= 2 && voters.contains(group.raft.node_id())
@@ -152,12 +154,12 @@ fn stored_incarnation(log: &dyn LogStore, group: GroupId) -> Option<u32> {
     GroupLog::stored_incarnation(log, group).ok().flatten()
 }
 
-/// Increases and saves the counters that detect disk rollbacks. The integrity monitor task owns the
-/// only instance.
+/// Increases and saves the counters that detect disk rollbacks. There is only one instance, which
+/// the background task `run_monitor` owns.
 #[derive(Debug, Default)]
 pub(super) struct CounterWriter {
-    /// The sum of the local replicas' applied log indexes when this node's counter was last
-    /// increased.
+    /// The sum of the applied log indexes of all local replicas, recorded at the last increase of
+    /// the rollback detection counter. The counter increases again only after this sum changes.
     applied: u64,
     advanced_at: Option<Instant>,
 }
@@ -170,8 +172,9 @@ impl CounterWriter {
         if !checker.is_enabled() {
             return Ok(());
         }
-        // Call `next_counter` before reading `rolled_back`. After a rollback, the raised counter
-        // must never be saved without the list of rolled-back replicas.
+        // Get the counter first, and read the list of rolled-back replicas second. After a
+        // rollback, the counter is raised to the value that peers remember. Saving that value
+        // without the list would hide the rollback.
         let counter = self.next_counter(checker);
         let own = LocalRecord { counter, rolled_back: checker.gate.rolled_back.read().clone() };
         if own != checker.counters.lock().local {
@@ -207,10 +210,10 @@ impl CounterWriter {
         let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
         if is_due && applied != self.applied {
             *self = Self { applied, advanced_at: Some(Instant::now()) };
-            // Keep the counter at least as high as the wall clock. A rolled-back node that
-            // continued to work in a majority then soon exceeds the counter values that it lost.
-            // Otherwise its next restart would look like a new rollback and remove the node from
-            // that majority.
+            // Keep the counter at least as high as the wall clock. After a rollback, a node may
+            // continue to work as part of a majority. The wall clock then soon takes its counter
+            // past the values that peers remember. Otherwise the node's next restart would look
+            // like a new rollback, and the majority would lose the node.
             return current.saturating_add(1).max(checker.process.env.clock.wall_ms());
         }
         current.saturating_add(u64::from(is_start))

@@ -26,8 +26,8 @@ use crate::{
     watch,
 };
 
-/// Size in bytes of one page of rows in the saved copy of a diverged replica. Writing a page takes
-/// one sync of the log that all groups share, and makes that sync about a millisecond slower.
+/// Size in bytes of one page of rows in the saved copy of a diverged replica. Pages are written to
+/// the log that all groups share. A page of this size makes one sync of that log about 1 ms slower.
 const PAGE_BYTES: usize = 256 * 1024;
 /// Rows per scan. A row has at most 64 KiB, so a scan returns at most 1 MiB.
 const SCAN_ROWS: usize = 16;
@@ -36,7 +36,8 @@ const SCAN_ROWS: usize = 16;
 /// order.
 pub(super) type Page = Vec<(Bytes, Bytes)>;
 
-/// The header of a complete quarantined copy.
+/// Describes a saved copy of a diverged replica. This header is written last, so it exists only for
+/// a complete copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CopyHeader {
     /// The group of the diverged replica.
@@ -55,8 +56,8 @@ pub(super) struct CopyHeader {
     pub(super) salvaged_pages: u64,
 }
 
-/// Lists the complete saved copies of diverged replicas, each with the id of the log group that
-/// stores it.
+/// Lists the saved copies of diverged replicas, leaving out unfinished copies. Returns each copy's
+/// header with the reserved group id under which the log store keeps the copy.
 pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
     let groups = log.groups().into_iter().filter(|group| QUARANTINE_GROUPS.contains(&group.0));
     groups.filter_map(|group| Some((group, read_record(log, group)?))).collect()
@@ -65,9 +66,11 @@ pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
 /// Reads one page of rows from the saved copy of a diverged replica.
 pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
     let entries = log.read(copy, page..page + 1, 1).await.map_err(io::Error::other)?;
-    let entry = entries
-        .first()
-        .ok_or_else(|| io::Error::other("a page of the quarantined copy is missing"))?;
+    let entry = entries.first().ok_or_else(|| {
+        io::Error::other(
+            "the saved copy of a diverged replica is incomplete: a page of rows is missing",
+        )
+    })?;
     rmp_serde::from_slice(&entry.payload).map_err(io::Error::other)
 }
 
@@ -90,10 +93,14 @@ pub(super) async fn copy_replica(
         return Err(io::Error::other("the disk is low on space"));
     }
     let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
-    let target =
-        free.ok_or_else(|| io::Error::other("too many quarantined copies: discard the old ones"))?;
-    // An interrupted attempt may have left a partial copy under this group id, so delete any data
-    // there.
+    let target = free.ok_or_else(|| {
+        io::Error::other(
+            "too many quarantined copies of diverged replicas are stored on this node: discard \
+             the old ones",
+        )
+    })?;
+    // Delete any data under the group id `target` first, because an interrupted attempt may have
+    // left a partial copy of a replica there.
     checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
 
     let state = replay_log(checker, observer, group).await?;
@@ -154,14 +161,17 @@ async fn replay_log(
     let mut next = replica_state.applied().log_id.map_or(0, |applied| applied.index + 1);
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
-        let last = entries.last().ok_or_else(|| io::Error::other("the log has a gap"))?;
+        let last = entries.last().ok_or_else(|| {
+            io::Error::other("the log has a gap: the diverged replica is missing Raft log entries")
+        })?;
         next = last.log_id.index + 1;
         for entry in entries {
             replica_state.apply(entry, Proposer::Remote)?;
         }
     }
-    // Call `freeze` only to make the state machine write its cached changes to the in-memory rows.
-    // The returned checkpoint is dropped and never written to disk.
+    // Make the state machine flush its cached changes to the in-memory rows, which `freeze` does as
+    // a side effect. Discard the checkpoint that `freeze` returns, because nothing must be written
+    // to disk.
     drop(replica_state.freeze().map_err(io::Error::other)?);
     Ok(state)
 }

@@ -103,7 +103,8 @@ impl Salvager {
         let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
         if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
             return Err("a saved copy of a diverged replica has messages that were not salvaged. \
-                 Salvage them first, or add --yes-lose-data to delete them"
+                 Salvage the messages first, or add --yes-lose-data to delete the copy with its \
+                 messages"
                 .to_owned());
         }
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
@@ -121,7 +122,9 @@ impl Salvager {
         Ok(report)
     }
 
-    /// Replays the pages of a copy that have not been salvaged yet, and records the progress.
+    /// Recovers the messages from a saved copy of a diverged replica, by storing them in the
+    /// cluster again. Skips the pages of the copy that were recovered earlier, and records the
+    /// progress.
     async fn replay(
         &self,
 
@@ -137,8 +140,8 @@ impl Salvager {
                     self.replay_message(id, message, report, deadline).await?;
                 }
             }
-            // Record progress only while no message has been rejected. The next salvage command
-            // then starts at the first page that has a rejected message.
+            // Mark this page as recovered only if the cluster has accepted all messages so far. The
+            // next salvage command then retries from the first page that has a rejected message.
             if report.rejected == rejected_before {
                 copy.salvaged_pages = page;
                 write_record(log, id, &copy).await?;

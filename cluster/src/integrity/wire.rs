@@ -25,11 +25,11 @@ pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// from such a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IntegrityRequest {
-    /// Reports the sender's progress counter. A value lower than one reported earlier means that
-    /// the sender's disk was rolled back.
+    /// Reports the sender's progress counter, a number on its disk that only increases. A value
+    /// lower than one reported earlier means that the sender's disk was rolled back.
     Counter {
-        /// The first 4 bytes of the id of the sender's data directory. If this id changes, the peer
-        /// tracks the counter from the start again.
+        /// The first 4 bytes of the id of the sender's data directory. If this id changes, the
+        /// sender has a new disk, so the receiver forgets the sender's earlier counter values.
         storage_id: u32,
         counter: u64,
     },
@@ -38,16 +38,17 @@ pub(super) enum IntegrityRequest {
     History { group: GroupId, index: u64 },
     /// Requests the digests of a replica's latest checkpoints.
     Digests { group: GroupId },
-    /// Makes the peer recover the messages in its saved copies of diverged replicas, or delete the
-    /// copies.
+    /// Asks the peer to process its saved copies of diverged replicas. The action says whether to
+    /// recover the messages in the copies or to delete the copies.
     Salvage(SalvageAction),
 }
 
-/// The response to the [`IntegrityRequest`] of the same name.
+/// The response to an [`IntegrityRequest`]. Each variant responds to the request variant that has
+/// the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IntegrityResponse {
-    /// The highest progress counter that the requesting node has reported for its current disk. The
-    /// requesting node uses it to detect a disk rollback.
+    /// The highest value of the rollback detection counter that the requesting node has ever
+    /// reported for its current disk. If the value on that disk is lower, the disk was rolled back.
     Counter(u64),
     History(PeerHistory),
     /// Pairs of applied index and digest, oldest first.
@@ -61,12 +62,13 @@ pub(super) enum IntegrityResponse {
 pub(super) struct PeerHistory {
     /// A compact summary of the log entries that the peer's replica has applied.
     pub(super) history: AppliedHistory,
-    /// The term in which the replica leads and holds a lease from a majority.
+    /// The peer's Raft term if its replica is the leader and holds a valid lease, and otherwise
+    /// `None`.
     pub(super) leased_term: Option<u64>,
     /// The last index in the replica's log.
     pub(super) last_index: u64,
-    /// The term of the peer's log entry at the index given in the request. `None` if the peer has
-    /// already applied that entry or does not have it.
+    /// The term of the peer's log entry at the requested index. Set only if the peer has that entry
+    /// in its log but has not applied it yet.
     pub(super) term_at_index: Option<u64>,
 }
 

@@ -55,10 +55,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum content size of one delivery: 25% of the transport's frame limit.
 const MAX_DELIVERY_BYTES: usize = 1024 * 1024;
-/// Maximum number of long polls per mailbox that are woken by a new message. Further polls read the
-/// mailbox when their wait time ends.
+/// Maximum number of long polls per mailbox that return as soon as a message arrives. Any further
+/// long poll waits for its full duration and then reads the mailbox.
 ///
-/// A device normally has only a few polls, and each poll adds work for every new message.
+/// The limit exists because each waiting poll adds work for every new message. A device normally
+/// has only a few polls.
 const MAX_WAITERS: usize = 256;
 
 /// The actor that delivers one mailbox's messages.
@@ -78,17 +79,17 @@ pub(crate) struct MailboxState {
     handle: Arc<MailboxHandle>,
     shard: ShardHandle,
     host: Arc<dyn MailboxHost>,
-    /// Tracks which messages were delivered to which connection. Created on the actor's first
-    /// event, so that it is based on rows that were read in this leader's own Raft term.
+    /// Tracks which messages were delivered to which connection. It is created only on the actor's
+    /// first event, so that the mailbox rows are read while this node is the active leader.
     delivery: Option<DeliveryState>,
     subscriptions: BTreeMap<SubscriptionId, SubscriptionCursor>,
     waiters: VecDeque<PendingFetch>,
     /// Whether the actor handled an event since the last idle check.
     was_active: bool,
-    /// Whether the actor handled any event other than a subscribe or unsubscribe.
+    /// Whether the actor has handled any event other than a subscribe or an unsubscribe.
     ///
-    /// If it did not, the actor saves its state and stops immediately, because most new connections
-    /// have no messages to receive.
+    /// Most new connections have no messages to receive. So while this is `false`, the actor saves
+    /// its state and stops at once, without waiting for its idle timeout.
     has_traffic: bool,
 }
 
@@ -257,14 +258,16 @@ impl MailboxState {
             }
             MailboxEvent::Removed { items, reason } => {
                 self.handle_input(DeliveryInput::Removed { items, reason })?;
-                // A copy of a linked device's message may have been withheld from long polls until
-                // this removal, so check the waiting long polls again.
+                // Check the waiting long polls again, because this removal may make another message
+                // available to them. A copy of a linked device's message can be held back until
+                // such a removal.
                 self.serve_waiters()
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, resume } => {
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
-                // Subscribing can return acknowledgements to commit. Ignore them, because the
-                // connection sends them again in its next update request.
+                // Discard the acknowledgements that `handle_input` returns for a new subscription.
+                // They need not be committed here, because the connection reports them again in its
+                // next update request.
                 self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window, resume })
                     .map(drop)
             }
@@ -275,7 +278,7 @@ impl MailboxState {
             MailboxEvent::Update { id, generation, written, acked, reply } => {
                 let subscription = self.subscriptions.get(&id);
                 if subscription.is_none_or(|subscription| subscription.generation != generation) {
-                    // Ignore a send error: the caller may have timed out.
+                    // Sending the reply fails if the caller has timed out, which is harmless.
                     let _ = reply.send(Err(UpdateResult::Unknown));
                     return Ok(());
                 }
@@ -293,7 +296,7 @@ impl MailboxState {
             }
             MailboxEvent::Fetch(request) => self.fetch(request),
             MailboxEvent::IsDelivered { position, reply } => {
-                // Ignore a send error: the caller may have timed out.
+                // Sending the reply fails if the caller has timed out, which is harmless.
                 let _ = reply.send(self.delivery()?.is_delivered(position));
                 Ok(())
             }
@@ -305,12 +308,12 @@ impl MailboxState {
         }
     }
 
-    /// Returns those messages in `acked` that are *retained*: already confirmed by a WebSocket
-    /// Pong, but still kept in the mailbox.
+    /// Returns the messages in `acked` that are *retained*. A retained message was confirmed only
+    /// by a WebSocket Pong, and is still kept in the mailbox.
     ///
     /// A client's WebSocket library often sends its Pong before the application sends its first
-    /// `ack`. When that `ack` arrives, the subscription no longer tracks the message, so it is
-    /// looked up in storage.
+    /// `ack`. By the time the `ack` arrives, the subscription no longer tracks the message. This
+    /// function therefore looks the message up in storage.
     fn retained_among(
         &mut self,
         id: SubscriptionId,
@@ -335,8 +338,8 @@ impl MailboxState {
         let mailbox = self.handle.mailbox;
         if self.delivery.is_none() {
             let counts = self.shard.read(|rows| queries::mailbox_counts(rows, &mailbox))?;
-            // An earlier actor of this mailbox may already have sent the device any message that
-            // was accepted up to now.
+            // Treat all messages accepted up to now as possibly delivered, because an earlier actor
+            // of this mailbox may already have sent them to the device.
             let since_ms = self.shard.time_ms() + 1;
             self.delivery = Some(DeliveryState::new(DeliveryLimits::default(), &counts, since_ms));
         }
@@ -407,8 +410,8 @@ impl MailboxState {
     fn fetch(&mut self, request: PendingFetch) -> Result<(), MailboxError> {
         let offered = self.offer(&request)?;
         if !offered.is_empty() || request.mode == FetchMode::Immediate {
-            // Ignore a send error: the caller may have timed out. The messages are still recorded
-            // as sent to the device.
+            // Sending the reply fails if the caller has timed out, which is harmless. The messages
+            // stay recorded as sent to the device in that case too.
             let _ = request.reply.send(Some(offered));
             return Ok(());
         }
@@ -424,8 +427,8 @@ impl MailboxState {
     fn offer(&mut self, request: &PendingFetch) -> Result<Vec<Arc<Message>>, MailboxError> {
         let (mailbox, now_ms) = (self.handle.mailbox, self.shard.time_ms());
         let PendingFetch { limit, max_bytes, after, .. } = *request;
-        // Create the delivery state before reading from storage, so that it tracks every message
-        // that this read returns to the client.
+        // Create the delivery state before reading the mailbox from storage. The delivery state
+        // must track every message that is returned to the client.
         self.delivery()?;
         let mut offered = self.shard.read(|rows| {
             queries::pending_messages(rows, &mailbox, after, limit, max_bytes, now_ms)
@@ -436,7 +439,8 @@ impl MailboxState {
     }
 
     fn serve_waiters(&mut self) -> Result<(), MailboxError> {
-        // Most long polls have the same parameters, so cache each read.
+        // Most waiting long polls have the same parameters, so read the mailbox only once for each
+        // distinct set of parameters.
         let mut cache: Vec<(FetchKey, Vec<Arc<Message>>)> = Vec::new();
         for waiter in std::mem::take(&mut self.waiters) {
             if waiter.reply.is_closed() {
@@ -467,13 +471,15 @@ impl MailboxState {
         if !unknown.is_empty() {
             let mailbox = self.handle.mailbox;
             let device = self.shard.read(|rows| queries::device(rows, &mailbox))?;
-            // Look up each message id without its suffix only once. Many acknowledged ids can
-            // differ only in their suffix, and one lookup can return every message in the mailbox.
+            // When several senders use the same message id, the recipient sees the id with a
+            // different suffix for each sender. Cache the lookups by the id without its suffix,
+            // because one lookup can return every message in the mailbox.
             let mut by_id = HashMap::new();
             for item in unknown {
                 let found = match item {
                     AckItem::Id(id) => {
-                        // Messages are indexed by the id that the sender chose, without any suffix.
+                        // Remove the suffix that distinguishes equal ids from different senders,
+                        // because storage indexes a message by the id that its sender chose.
                         let original_id = id.without_suffix().unwrap_or_else(|| id.clone());
                         let candidates = match by_id.entry(original_id) {
                             Entry::Occupied(entry) => entry.into_mut(),
@@ -529,7 +535,8 @@ impl MailboxState {
     }
 }
 
-/// The parameters of a long poll: message limit, byte limit and the position to read after.
+/// The parameters of a long poll: the maximum number of messages, the maximum number of bytes, and
+/// the mailbox position after which reading starts.
 type FetchKey = (usize, usize, Option<MessagePosition>);
 
 impl Drop for MailboxState {

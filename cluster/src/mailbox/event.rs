@@ -31,7 +31,7 @@ pub(crate) enum MailboxEvent {
     },
     /// A connection subscribes to the mailbox.
     Subscribe {
-        /// The node and session id of the connection.
+        /// Identifies the connection by its node and its session id.
         id: SubscriptionId,
         /// The subscription's generation, which increases each time the connection resubscribes.
         generation: u32,
@@ -40,12 +40,14 @@ pub(crate) enum MailboxEvent {
         /// The limit on messages that are pushed to the connection but not yet written to its
         /// socket.
         window: DeliveryWindow,
-        /// The messages that the connection has already received.
+        /// The messages that the connection has already received, which the mailbox actor need not
+        /// push again.
         resume: SubscriptionResume,
     },
     /// A connection closed or its subscription ended.
     Unsubscribe(SubscriptionId),
-    /// A connection reports the messages that it wrote and that its client acknowledged.
+    /// A connection reports which messages it has written to its socket, and which messages its
+    /// client has acknowledged.
     Update {
         /// The node and session id of the connection.
         id: SubscriptionId,
@@ -55,24 +57,27 @@ pub(crate) enum MailboxEvent {
         written: Vec<MessagePosition>,
         /// Messages that the device acknowledged.
         acked: Vec<MessagePosition>,
-        /// Receives the positions of the acknowledged messages, which the caller must commit
-        /// through Raft. Receives [`UpdateResult::Unknown`] if the subscription does not exist.
+        /// Channel for the actor's reply: the mailbox positions of the acknowledged messages. The
+        /// caller must commit these acknowledgements through Raft. The reply is
+        /// [`UpdateResult::Unknown`] if the subscription does not exist.
         reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
     },
     /// A REST client reads pending messages.
     Fetch(PendingFetch),
-    /// Resolves a REST client's acknowledgement to message positions.
+    /// Looks up the mailbox positions of the messages that a REST client has acknowledged.
     Resolve {
         /// The message ids or sequence numbers that the client acknowledged.
         items: Vec<AckItem>,
-        /// Receives the positions of the messages to acknowledge through Raft.
+        /// Channel for the actor's reply: the mailbox positions of the acknowledged messages. The
+        /// caller must commit these acknowledgements through Raft.
         reply: oneshot::Sender<Vec<MessagePosition>>,
     },
-    /// A sender queries whether its message was delivered.
+    /// Asks whether a message in this mailbox was delivered, on behalf of the message's sender.
     IsDelivered {
         /// The message's position in the mailbox.
         position: MessagePosition,
-        /// Receives `true` if the message was delivered but not yet acknowledged.
+        /// Channel for the actor's reply, which is `true` if the message was delivered but not yet
+        /// acknowledged.
         reply: oneshot::Sender<bool>,
     },
 }
@@ -100,8 +105,8 @@ pub(crate) enum FetchMode {
     LongPoll,
 }
 
-/// The leader's response to one connection's report of the messages that it wrote and that its
-/// client acknowledged.
+/// The leader's response to a connection's delivery report. The report lists the messages that were
+/// written to the socket and the messages that the client acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UpdateResult {
     /// The leader recorded the connection's report, and a quorum has persisted the reported

@@ -33,7 +33,8 @@ const MAX_RETAINED_CAPACITY: usize = 4;
 /// actor handles them with its next event, or when its idle timeout expires.
 pub(crate) const MAX_DEFERRED_EVENTS: usize = 32;
 
-/// The services that a mailbox actor needs from its node.
+/// The callbacks through which a mailbox actor uses the rest of its node, for example to send
+/// messages to a connection.
 pub(crate) trait MailboxHost: Send + Sync + 'static {
     /// Sends a delivery to the connection's node.
     fn deliver(&self, id: SubscriptionId, deliver: Deliver);
@@ -50,8 +51,8 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
 }
 
-/// The only ractor message of a mailbox actor. Starts the event loop once the actor is attached to
-/// its inbox.
+/// Starts the event loop of a mailbox actor, once the actor is attached to its inbox. This is the
+/// only message that the actor receives through the `ractor` crate.
 pub(crate) struct Run;
 
 /// Identifies the last delivery that was sent to a connection. `generation` increases each time the
@@ -85,7 +86,8 @@ impl PassivatedMailbox {
 /// The reason that a mailbox's inbox rejected an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrySendError {
-    /// The actor has stopped or is stopping. A retry may reach a new actor.
+    /// The mailbox actor has stopped or is stopping. Sending the event again may succeed, because a
+    /// new actor can be started.
     Closed,
     /// The inbox is full.
     Full,
@@ -94,8 +96,9 @@ pub(crate) enum TrySendError {
 /// Whether the mailbox actor is woken when a message is removed from its mailbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemovalPolicy {
-    /// Wakes the mailbox actor when a message is removed. The removal may let the actor push
-    /// messages that wait because of a connection's flow control limit.
+    /// Wakes the mailbox actor when a message is removed from the mailbox. Used while messages are
+    /// held back by a connection's flow control limit, because a removal may allow the actor to
+    /// push them.
     #[default]
     Wake,
     /// Does not wake the mailbox actor when a message is removed, because the actor has nothing to
@@ -115,8 +118,8 @@ struct Inbox {
     actor: Option<ActorRef<Run>>,
     /// The waker of the mailbox actor's task, set while the actor waits for events.
     waker: Option<Waker>,
-    /// The state that the mailbox's last actor saved when it stopped for being idle. The next event
-    /// starts a new actor from this state.
+    /// The saved state of the mailbox, set while the mailbox is idle and has no actor. The next
+    /// event starts a new actor from this state.
     passivated: Option<Box<PassivatedMailbox>>,
 }
 
@@ -230,7 +233,7 @@ impl MailboxHandle {
     }
 
     /// Called when the mailbox actor has processed a batch of events. The actor stays awake if more
-    /// events are queued. `buffer` is the batch's empty buffer, which may be reused for new events.
+    /// events are queued. `buffer` is the emptied batch, whose memory may be reused for new events.
     pub(crate) fn finish_batch(
         &self,
         buffer: VecDeque<MailboxEvent>,

@@ -1,8 +1,10 @@
 //! Mailbox actors, which run on a shard's leader and deliver messages to connections and REST
 //! clients.
 //!
-//! `actor` is the event loop, `event` defines its inputs and outputs, `handle` is its inbox and
-//! holds the state of an idle mailbox, and `registry` starts and supervises the actors.
+//! - `actor`: the actor's event loop.
+//! - `event`: the actor's inputs and outputs.
+//! - `handle`: the actor's inbox, and the saved state of an idle mailbox.
+//! - `registry`: starts and supervises the actors.
 
 mod actor;
 pub(crate) mod event;

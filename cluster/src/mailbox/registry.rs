@@ -120,14 +120,14 @@ impl MailboxRegistry {
         };
         match self.supervisor.get() {
             Some(supervisor) => spawn_actor(supervisor, args),
-            // The supervisor should always exist here, because the mailbox's previous actor could
-            // not have run without it.
+            // This case should be unreachable. The mailbox has had an actor before, so the
+            // supervisor must already exist.
             None => handle.close(),
         }
     }
 
-    /// Stops the actors of a shard's mailboxes, except those that were started in the Raft term of
-    /// `fence`.
+    /// Stops the actors of a shard's mailboxes. If `fence` is given, keeps the actors that were
+    /// started in the Raft term of `fence`.
     pub(crate) fn close_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let mut closed = Vec::new();
         let mut mailboxes = self.handles.write();

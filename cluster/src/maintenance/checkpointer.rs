@@ -32,13 +32,12 @@ pub(crate) enum CheckpointerMessage {
 /// is supervised by `NodeActor`.
 pub(crate) struct CheckpointerActor;
 
-/// The time and log position of a group's last checkpoint, snapshot and compaction.
+/// Records when a Raft group last wrote a checkpoint, wrote a snapshot and compacted its log.
 struct GroupProgress {
     checkpoint_at: Instant,
     snapshot_index: u64,
     snapshot_at: Instant,
-    /// The number of bytes that had been appended to the group's log when its last snapshot was
-    /// written.
+    /// The value of the log's counter of appended bytes when the group last wrote a snapshot.
     snapshot_log_bytes: u64,
     /// The size of the log entries that were newer than the group's snapshot at startup. These
     /// bytes count toward the next snapshot. Otherwise the log of a node that restarts often could
@@ -152,8 +151,9 @@ impl CheckpointerState {
         let now = Instant::now();
         let index = group.state.applied().index();
         let config = self.process.config.checkpoint.clone();
-        // Write the first checkpoint of a new replica immediately. Until a checkpoint exists, only
-        // the log shows that the replica exists, so a loss of the log could not be detected.
+        // Write the first checkpoint of a new replica immediately. Without a checkpoint, the log is
+        // the only evidence that the replica exists, so the node could not detect that the log was
+        // lost.
         let is_first = group.state.store().durable_applied().is_none() && index > 0;
         let progress = self.progress(group);
         let is_large = group.state.store().memtable_bytes() > config.max_memtable_bytes;

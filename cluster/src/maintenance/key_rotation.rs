@@ -23,14 +23,15 @@ use crate::{
     replicas::Replicas,
 };
 
-/// Number of times per key rotation interval that the actor checks whether the storage key must be
-/// rotated. The time between checks stays within `MIN_TICK_INTERVAL` and `MAX_TICK_INTERVAL`.
+/// Number of checks for a due storage key rotation within one rotation interval. The resulting time
+/// between checks is clamped to the range from `MIN_TICK_INTERVAL` to `MAX_TICK_INTERVAL`.
 const TICKS_PER_EPOCH: u32 = 50;
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time to wait after startup for the shards to open before old storage keys are retired.
-/// An open shard can delete its acknowledged messages. In other shards, those messages would be
-/// re-encrypted with the new key.
+/// Maximum time that storage key rotation waits after startup for this node's shards to open.
+///
+/// It waits because only an open shard can delete its acknowledged messages. In a shard that is not
+/// open, those messages would be re-encrypted with the new key.
 const SHARD_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of groups that write a snapshot concurrently. The limit leaves disk bandwidth for
@@ -150,8 +151,8 @@ impl KeyRotationState {
                 return MAX_TICK_INTERVAL;
             }
             self.epoch = EpochAge { since: Instant::now(), initial_age: Duration::ZERO };
-            // Start retiring the old keys from the beginning. A retirement that was already in
-            // progress would not purge the log entries written up to this rotation.
+            // Restart the retirement of old storage keys. A retirement that began earlier would not
+            // purge the log entries that were written between its start and this rotation.
             self.retirement = None;
         }
         let replicas = &self.replicas;
@@ -168,8 +169,8 @@ impl KeyRotationState {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "failed to retire storage keys, acknowledged messages stay readable on this \
-                     disk"
+                    "failed to retire storage keys, so acknowledged messages stay readable on \
+                     this disk until a retry succeeds"
                 );
                 MAX_TICK_INTERVAL
             }
@@ -212,8 +213,8 @@ struct PendingPurge {
     /// The last log index to purge. It is the index that the group had applied when the storage
     /// keys were rotated.
     up_to: u64,
-    /// Whether a snapshot or a log purge was last requested from Raft, and the time of that
-    /// request.
+    /// The last action that was requested from Raft (a snapshot or a log purge), and the time of
+    /// the request.
     last_trigger: Option<(Trigger, Instant)>,
 }
 
@@ -224,8 +225,8 @@ enum Trigger {
 }
 
 impl KeyRetirement {
-    /// Starts retiring the old storage keys. The first stage purges each group's log up to the
-    /// index that the group has applied now.
+    /// Starts retiring the old storage keys. Records each group's currently applied log index,
+    /// because the first stage purges the group's log up to that index.
     fn new(replicas: &Replicas) -> KeyRetirement {
         let purge = |group: Arc<RaftGroup>| {
             let up_to = group.state.applied().log_id?.index;
@@ -252,8 +253,8 @@ impl KeyRetirement {
                 for group in groups.keys() {
                     tracing::warn!(
                         group = group.0,
-                        "log purge timed out, acknowledged messages stay readable until the \
-                         next key rotation"
+                        "log purge timed out, so acknowledged messages stay readable on this \
+                         disk until the next key rotation"
                     );
                 }
                 let groups = replicas.all_groups();
@@ -325,7 +326,7 @@ async fn purge_groups(replicas: &Replicas, groups: &mut BTreeMap<GroupId, Pendin
             Trigger::Snapshot => trigger.snapshot().await,
         };
         if let Err(error) = triggered {
-            tracing::warn!(group = id.0, %error, "failed to trigger snapshot or log purge, Raft has stopped");
+            tracing::warn!(group = id.0, %error, "failed to trigger snapshot or log purge because Raft has stopped");
             done.push(*id);
         }
     }

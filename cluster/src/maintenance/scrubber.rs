@@ -29,8 +29,8 @@ const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 /// Bytes of log or snapshot to read per step. This is a multiple of the block size and takes a few
 /// milliseconds.
 const STEP_BYTES: usize = 256 * 1024;
-/// Number of rows that the scrubber verifies in one step, at most 4 MiB in total. The number is
-/// small because the group cannot write a checkpoint during a step.
+/// Number of rows that the scrubber verifies in one step. Together these rows take at most 4 MiB.
+/// The number is small because the Raft group cannot write a checkpoint during a step.
 const STEP_ROWS: usize = 64;
 /// Delay after each step of the scrubber, as a multiple of the time that the step took.
 ///
@@ -42,10 +42,11 @@ const THROTTLE_FACTOR: u32 = 19;
 /// without a delay they would keep other tasks from running.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// Messages for the scrubber actor.
+/// Messages for the scrubber, the actor that reads stored data in the background to detect
+/// corruption.
 pub(crate) enum ScrubberMessage {
-    /// Verifies the next piece of stored data. Between two passes over all data, starts the next
-    /// pass if it is due.
+    /// Verifies the next piece of stored data. If the previous pass over all data has finished,
+    /// starts a new pass when it is due.
     Step,
 }
 
@@ -194,8 +195,8 @@ impl ScrubberState {
         match spawn_blocking(move || log.build_indexes(STEP_BYTES)).await {
             Ok(bytes) => bytes > 0,
             Err(error) => {
-                tracing::warn!(%error, "failed to index log segment, next startup must read it in full; check the \
-                     disk");
+                tracing::warn!(%error, "failed to index log segment, so the next startup must read the whole \
+                     segment; check the disk");
                 false
             }
         }
@@ -225,8 +226,8 @@ impl ScrubberState {
             Err(error) => {
                 count_corruptions(1);
                 tracing::error!(group = id.0, %error, "state store is corrupt; check the disk");
-                // The state store has stopped serving, so the node enters fail-safe mode until the
-                // store is rebuilt.
+                // A corrupt state store rejects all further requests. Make the node stop its
+                // replicas (fail-safe mode) until the store is rebuilt.
                 self.fail_safe.check_stores();
                 (0, None)
             }
@@ -255,8 +256,9 @@ impl ScrubberState {
             Err(error) => {
                 count_corruptions(1);
                 tracing::error!(group = id.0, %error, "snapshot is corrupt, writing a new one");
-                // The new snapshot is built from the state store. Building it also verifies the
-                // state store's checksum, so corrupt rows are not copied unnoticed.
+                // Replace the corrupt snapshot with a new one, built from the state store. This
+                // cannot copy corrupt rows unnoticed, because building the snapshot verifies the
+                // state store's checksum.
                 group.trigger_snapshot().await;
                 (0, None)
             }

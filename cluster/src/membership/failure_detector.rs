@@ -30,24 +30,25 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const LOCAL_PAUSE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Minimum time without a heartbeat before a peer is suspected of having failed.
 ///
-/// This tolerates two late or lost heartbeats. Tolerating a third would delay elections to more
+/// This time tolerates two late or lost heartbeats. Tolerating three would delay elections to more
 /// than 2 s after a network partition. The value must exceed `LEADER_LEASE_TTL` (1 s), so that an
-/// isolated leader's lease expires first.
+/// isolated leader's lease expires before its peers start an election.
 const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of average heartbeat intervals that a peer may be silent before it is suspected.
 const MAX_MISSED_INTERVALS: u32 = 3;
 /// The newest heartbeat interval has a weight of 1/8 in the moving average, as in TCP's RTT
 /// estimate.
 const SMOOTHING_DIVISOR: u32 = 8;
-/// Time for which the list of suspected nodes in a peer's last heartbeat counts toward declaring
-/// those nodes dead.
+/// Time for which a peer's heartbeat can confirm that another node has failed. The list of
+/// suspected nodes in an older heartbeat is ignored.
 const SUSPICION_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Peer {
     last_heartbeat: Instant,
-    /// The time for which this node's own process was paused since the peer's last heartbeat. It is
-    /// subtracted from the time that the peer has been silent.
+    /// How long this node's own process has been paused since the peer's last heartbeat. This node
+    /// could not receive heartbeats during that time, so the time does not count as silence of the
+    /// peer.
     local_pause: Duration,
     smoothed_interval: Duration,
     tripwire_broken: bool,
@@ -131,10 +132,11 @@ impl FailureDetector {
         self.evaluate(now)
     }
 
-    /// Keeps a pause of this node's process from counting as time in which the peers were silent.
+    /// Detects that this node's own process was paused, and excludes the pause from the time that
+    /// its peers were silent.
     ///
-    /// If the failure detector runs late, this node was stopped or got no CPU time. The peers'
-    /// heartbeats may then be waiting unread.
+    /// If the failure detector runs late, this process was stopped or got no CPU time. The peers'
+    /// heartbeats may then have arrived without being read.
     fn discount_local_pause(&mut self, now: Instant) {
         let Some(last_check) = self.last_check.replace(now) else { return };
         let elapsed = now.saturating_duration_since(last_check);
@@ -189,9 +191,9 @@ impl FailureDetector {
             .map(|(node, peer)| (*node, peer.suspects.clone()))
             .collect();
         for (node, peer) in &mut self.peers {
-            // Search the other nodes' lists of suspects only for a peer that this node suspects
-            // too. Searching for all peers on every heartbeat would use a full CPU core at 1,000
-            // nodes.
+            // Define the search for a second node that suspects this peer. It runs only if this
+            // node suspects the peer too. Running it for all peers on every heartbeat would use a
+            // full CPU core at 1,000 nodes.
             let is_confirmed = || {
                 reports
                     .iter()
@@ -252,7 +254,7 @@ mod tests {
         assert!(!detector.is_live(A) && detector.is_live(B));
         assert!(
             detector.on_heartbeat(A, BTreeSet::from([A]), now).is_empty(),
-            "a repeated report must change nothing"
+            "a repeated heartbeat with the same suspects must not change any peer's liveness"
         );
         let changes = detector.on_heartbeat(A, BTreeSet::new(), now);
         assert_eq!(changes.recovered, [A]);
@@ -325,7 +327,8 @@ mod tests {
         let resumed_at = now + Duration::from_secs(30);
         assert!(detector.tick(resumed_at).is_empty());
         assert_eq!(detector.silent_for(A, resumed_at), Some(Duration::from_secs(30)));
-        // The first heartbeat after the pause must not cause other peers to be suspected.
+        // After this node's pause, only peer A sends a heartbeat. That must not make the detector
+        // suspect peer B.
         assert!(detector.on_heartbeat(A, BTreeSet::new(), resumed_at).is_empty());
         // Peers that stay silent after the pause are suspected after the normal timeout.
         let (_, detected) =

@@ -105,8 +105,9 @@ impl Membership {
         peers.into_iter().collect()
     }
 
-    /// Connects to a peer learned from a redirect. Known peers are not added, so that removing them
-    /// from the topology also disconnects them.
+    /// Connects to a peer whose address came from a redirect to the metadata leader. Does nothing
+    /// if the peer is already known. Adding a known peer here would keep it connected after its
+    /// removal from the cluster.
     pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
         let is_discovered = self.discovered_peers.lock().contains_key(&node);
         if !is_discovered && self.peers().iter().any(|(peer, _)| *peer == node) {
@@ -116,7 +117,8 @@ impl Membership {
         self.network.set_peers(self.peers());
     }
 
-    /// Forgets the peers learned from redirects. By now they are either in the topology or removed.
+    /// Forgets the peer addresses that this node learned from redirects while joining. After the
+    /// join, the topology lists every peer that is still a member.
     pub(crate) fn clear_discovered_peers(&self) {
         if !std::mem::take(&mut *self.discovered_peers.lock()).is_empty() {
             self.network.set_peers(self.peers());
@@ -161,8 +163,9 @@ impl Membership {
         member.is_some_and(|member| match member.state {
             MemberState::Invited | MemberState::Active => false,
             MemberState::Draining | MemberState::Leaving => true,
-            // The drain lasts only until the node restarts. If this process has a different boot
-            // id, the restart has already happened, although the metadata does not show it yet.
+            // This drain applies only to the process with the given `boot_id`. If this node now has
+            // a different boot id, it has restarted and the drain is over, even though the metadata
+            // does not show that yet.
             MemberState::Restarting { boot_id } => {
                 node != self.local_id() || boot_id == self.process.boot_id
             }

@@ -32,8 +32,8 @@ struct State {
     last_redirect: Option<NodeId>,
 }
 
-/// The last heartbeat of each peer. The table is bounded, because only cluster members send
-/// heartbeats.
+/// The last heartbeat of each peer. The table cannot grow without limit, because only cluster
+/// members send heartbeats.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable(Mutex<State>);
 
@@ -51,8 +51,8 @@ impl PeerTable {
         serving.filter_map(|(info, _)| info.client_url.clone()).collect()
     }
 
-    /// Returns `true` if `node` last reported that it is draining. Its first heartbeat after a
-    /// restart clears that status.
+    /// Returns `true` if the last heartbeat of `node` reported that the node is draining. After the
+    /// node restarts, its first heartbeat clears this status.
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
         let state = self.0.lock();
         state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::Draining)

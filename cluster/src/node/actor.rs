@@ -58,9 +58,9 @@ use crate::{
     },
 };
 
-/// Interval at which the node compares its replicas with those that the metadata assigns to it, in
-/// addition to comparing after each metadata change. This retries starting or deleting a replica if
-/// that was not possible earlier.
+/// Interval at which the node checks that it runs exactly the replicas that the metadata assigns to
+/// it. The check also runs after each metadata change. The periodic check retries any start or
+/// deletion of a replica that was not possible earlier.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of replicas to open concurrently. Four keep a disk with 1 ms read latency busy.
@@ -143,7 +143,8 @@ impl Actor for NodeActor {
             ReplicaRequest::Tick => state.reconcile_replicas(&myself).await,
             ReplicaRequest::OpenMetadata(incarnation, reply) => {
                 let started = state.open_metadata_replica(incarnation).await;
-                // The receiver is gone only if the caller abandoned the startup.
+                // Ignore a failure to send the reply. It fails only if the caller has stopped
+                // waiting for the node to start.
                 drop(reply.send(started));
                 Ok(())
             }
@@ -329,15 +330,16 @@ impl NodeState {
         }
         running.stop().await;
         if let Some(actor) = shard.and_then(|shard| self.shards.remove(&shard)) {
-            // Unlink the actor first, so that this intentional stop does not fail the node.
+            // Remove the shard actor from supervision before stopping it. Otherwise its exit would
+            // count as a fatal failure of the node.
             actor.get_cell().unlink(myself.get_cell());
             actor.stop(None);
         }
     }
 
-    /// Deletes the data of a stopped replica. If the replica has diverged from the group's leader,
-    /// saves a copy of it first. If the leader cannot be reached for that check, the data is kept
-    /// until a later attempt.
+    /// Deletes the data of a stopped replica, after asking the group's leader whether the replica
+    /// has diverged. A diverged replica is copied before its data is deleted. If the leader cannot
+    /// be reached, the data is kept until a later attempt.
     async fn drop_unless_diverged(&mut self, group: GroupId, local_replica: &LocalReplicaState) {
         let has_diverged = match local_replica.is_corrupt {
             true => Some(false),
@@ -355,7 +357,12 @@ impl NodeState {
     /// Requests that a stopped replica is re-seeded from the group's leader. If the replica has
     /// diverged from the majority, saves a copy of its data first.
     fn quarantine(&self, group: GroupId, incarnation: u32, reason: QuarantineReason) {
-        tracing::warn!(group = group.0, ?reason, "replica quarantined, re-seeding from the leader");
+        tracing::warn!(
+            group = group.0,
+            ?reason,
+            "replica quarantined because it was rolled back or has diverged, re-seeding from \
+             the leader"
+        );
         let (checker, observer) = (Arc::clone(&self.checker), Arc::clone(&self.observer));
         let bootstrap = Arc::clone(&self.bootstrap);
         self.replicas.corrupt.lock().insert(group, incarnation);

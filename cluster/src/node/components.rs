@@ -58,7 +58,8 @@ pub(super) struct Components {
 }
 
 impl Components {
-    /// Creates the components of a node that has not opened any replica yet, and starts the relay.
+    /// Creates all components of a node and starts its message relay. No Raft replica is opened
+    /// yet.
     pub(super) fn new(process: Arc<Process>, stores: Stores, network: Arc<dyn Network>) -> Self {
         let membership = Membership::new(&process, network);
         let (replicas, health) = (Replicas::new(stores), NodeHealth::new());

@@ -74,8 +74,9 @@ impl HeartbeatState {
         }
     }
 
-    /// Campaigns for groups that have been leaderless for two consecutive ticks. Raft alone would
-    /// take seconds to repeat an election that failed because of a lost vote.
+    /// Starts an election in each group that had no leader at both this heartbeat tick and the
+    /// previous one. An election can fail because a vote message is lost, and Raft alone would take
+    /// seconds to repeat it.
     fn campaign_for_leaderless_groups(&mut self) {
         let mut leaderless = self.replicas.all_groups();
         leaderless.retain(|group| group.current_leadership().leader.is_none());
@@ -89,8 +90,8 @@ impl HeartbeatState {
         self.leaderless = leaderless.iter().map(|group| group.id).collect();
     }
 
-    /// Enables the features that all members support, if this node is the metadata leader of a new
-    /// cluster.
+    /// Enables the optional features of a newly created cluster, limited to those that all members
+    /// support. Does nothing unless this node leads the metadata group.
     async fn enable_initial_features(&self) {
         let (Some(metadata), Some(topology)) =
             (self.replicas.group(METADATA_GROUP), self.membership.topology())
@@ -154,7 +155,8 @@ impl Actor for HeartbeatActor {
         state.elections.retry_transfers().await;
         state.campaign_for_leaderless_groups();
         if state.membership.is_draining() {
-            // A draining node may have won an election since the last tick.
+            // Transfer leaderships away on every tick, because a draining node can still win an
+            // election.
             state.elections.transfer_leaderships(Instant::now()).await;
         }
         state.ticks += 1;

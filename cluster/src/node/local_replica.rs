@@ -15,8 +15,8 @@ pub(crate) struct LocalReplicaState {
     /// The replica of the group that this node should have according to the cluster metadata, if
     /// any.
     pub(crate) desired: Option<Replica>,
-    /// The version of the group's assignment of replicas to nodes, according to this node's copy of
-    /// the metadata.
+    /// A counter that increases each time the group's replicas are reassigned to nodes. This is its
+    /// value in this node's copy of the metadata.
     pub(crate) placement_version: u64,
     /// Whether this node's copy of the cluster metadata is up to date. While it is out of date, the
     /// node neither creates nor deletes replicas.

@@ -40,7 +40,8 @@ use crate::{
 };
 
 const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
-/// The interval at which [`Node::ready`] polls replica health, which has no change notification.
+/// Interval at which [`Node::ready`] checks the health of the local replicas. It must poll because
+/// no notification is sent when their health changes.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a node failed to start.
@@ -50,7 +51,7 @@ pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The node hit a fatal error during startup.
+    /// A fatal error occurred while the node was starting.
     #[error(transparent)]
     Failure(#[from] NodeFailure),
 }
@@ -252,7 +253,8 @@ impl Node {
         self.components.relay.drain(timeout).await;
         process.stopping.cancel();
         for group in replicas.all_groups() {
-            // A failed disk cannot store a checkpoint.
+            // Skip the final checkpoint if the disk has failed, because the checkpoint could not be
+            // written.
             if health.disk.has_failed() {
                 continue;
             }
@@ -293,7 +295,8 @@ async fn spawn_actor(
     Ok(actor)
 }
 
-/// Starts the background tasks, each of which ends when the node shuts down.
+/// Starts the node's background tasks, such as the disk watchdog and the blob repair. The tasks end
+/// when the node shuts down.
 fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &TaskTracker) {
     let Components { process, membership, replicas, health, .. } = node;
     tasks.spawn(watch_topology(Arc::clone(process), Arc::clone(membership), actor.clone()));
@@ -322,8 +325,9 @@ fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &Task
     });
 }
 
-/// Returns the incarnation (generation number) of the metadata replica on this disk, or `None` if
-/// the disk has no such replica. The node then learns the incarnation when it joins the cluster.
+/// Returns the incarnation (generation number) of the metadata replica on this disk. Returns `None`
+/// if the disk has no metadata replica. In that case, the node learns the incarnation when it joins
+/// the cluster.
 fn stored_metadata_incarnation(replicas: &Replicas) -> Option<u32> {
     let stored = GroupLog::stored_incarnation(replicas.stores.log.as_ref(), METADATA_GROUP);
     // Use incarnation 0 if the log cannot be read. The read error is reported later, when the
@@ -331,7 +335,8 @@ fn stored_metadata_incarnation(replicas: &Replicas) -> Option<u32> {
     stored.unwrap_or(Some(0))
 }
 
-/// Updates the peer list and reconciles local replicas after each topology change.
+/// Reacts to each change of the cluster topology. Updates the list of peers, and asks the node
+/// actor to start or delete local replicas to match the topology.
 async fn watch_topology(
     process: Arc<Process>,
     membership: Arc<Membership>,

@@ -114,7 +114,8 @@ impl ReplicaOpener {
         let replica_state = Arc::new(replica_state);
         if integrity == ReplicaIntegrity::SnapshotMissing {
             tracing::error!(group = id.0, "snapshot is corrupt or missing, writing a new one");
-            // Raft assumes that a snapshot covers all purged log entries.
+            // Write a new snapshot before starting Raft, because Raft assumes that a snapshot
+            // contains all purged log entries.
             replica_state.write_snapshot().await?;
         }
         let network = GroupNetworkFactory {

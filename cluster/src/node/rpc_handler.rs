@@ -1,4 +1,5 @@
-//! Dispatches requests and notifications from peers by their service tag.
+//! Passes each request or notification from a peer to the service that handles it. The first byte
+//! of the message (the service tag) selects the service.
 
 use std::sync::Arc;
 

@@ -7,7 +7,10 @@ use std::sync::Arc;
 #[non_exhaustive]
 pub enum JoinRejection {
     /// The node has not been invited to the cluster.
-    #[error("the node was not invited; invite it and give it the join token")]
+    #[error(
+        "the node was not invited to the cluster; invite the node, and then give it the join \
+         token from the invitation"
+    )]
     NotInvited,
     /// The node did not present a join token.
     #[error("the node needs the single-use token from its invitation (`node.join-token-file`)")]
@@ -34,7 +37,7 @@ pub enum NodeFailure {
     #[error("raft group {0} stopped")]
     RaftStopped(u32),
     /// This node's replica of a Raft group could not be opened from disk.
-    #[error("group {group} could not be opened: {reason}")]
+    #[error("Raft group {group} could not be opened: {reason}")]
     GroupUnusable {
         /// The Raft group's id.
         group: u32,

@@ -1,10 +1,11 @@
 //! The storage id, a random id that identifies a node's data directory.
 //!
-//! The id is stored in the log, so a node that loses its log also loses the id. The metadata group
-//! records the id when it admits the node.
+//! The id is stored in the log store, so a node that loses its log also loses the id. The metadata
+//! group records the id when it admits the node.
 //!
-//! The log holds two copies. A log group with corrupt records must be dropped before it accepts
-//! writes again, and the id must survive that.
+//! The log store holds two copies of the id, under two reserved group ids. If one group has corrupt
+//! records, it must be deleted before it can be written again. The second copy preserves the id
+//! during that repair.
 
 use heliograph_cluster_api::Env;
 use heliograph_storage::{Error, GroupId};
@@ -78,8 +79,8 @@ mod tests {
         let id = load_or_create(&first, &env).await.unwrap();
         assert_eq!(load_or_create(&first, &env).await.unwrap(), id);
         drop(first);
-        // Reopen the log so that both copies of the storage id appear to have lost records, as they
-        // would after corruption of the last log segment.
+        // Simulate corruption of the last log segment. To do so, reopen the log and expect more
+        // records than exist for both copies of the storage id.
         let mut expectations = LogExpectations::default();
         expectations.min_records.extend(STORAGE_ID_GROUPS.map(|group| (group, 1_000)));
         let corrupt = open(expectations);

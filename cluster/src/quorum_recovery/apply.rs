@@ -49,9 +49,9 @@ fn membership_payload(group: &GroupPlan) -> Payload {
     EntryPayload::Membership(forced_membership(&group.voters, &group.learners))
 }
 
-/// Returns a log entry that starts a new epoch for the messages that this shard sends to other
-/// shards. A new epoch is needed because the record of the latest such messages may have been lost
-/// with the failed nodes.
+/// Returns a log entry that restarts the numbering of the messages that this shard sends to other
+/// shards (a new epoch). The restart is needed because the latest message numbers may have been
+/// lost with the failed nodes.
 fn new_epoch_payload() -> Payload {
     let commands = vec![Command::Entities(Box::new(EntityCommand::StartEpoch))];
     // With `time_ms` set to 0, applying the entry does not change the shard's clock.

@@ -52,18 +52,20 @@ pub enum RecoveryError {
         /// The group's display name, such as `shard 3`.
         group: String,
     },
-    /// So many voters of the metadata group survive that they could elect a leader that overwrites
-    /// the log entry written by the recovery.
+    /// Too many voters of the metadata group survive. They could elect a leader that overwrites the
+    /// log entry written by the recovery.
     #[error(
         "a shard has lost its quorum, but so many metadata voters survive that they could \
-         outvote a forced change: retry with fewer nodes, including those that have replicas of \
-         the affected shards"
+         outvote the recovery and undo it. Retry with fewer nodes, and keep the nodes that have \
+         replicas of the affected shards"
     )]
     TooManyMetadataSurvivors,
     /// One of the survivors is not a member according to the cluster metadata.
     #[error("node {0} is not a member of the cluster: leave out its data directory")]
     UnknownNode(NodeId),
     /// No survivor has any cluster metadata.
-    #[error("these nodes were never part of a bootstrapped cluster")]
+    #[error(
+        "these nodes were never part of a bootstrapped cluster, so there is nothing to recover"
+    )]
     NotBootstrapped,
 }

@@ -13,8 +13,8 @@ use crate::{
     raft::{incarnation_of, node_of},
 };
 
-/// The number by which the term of a recovery's log entries exceeds the highest term that the
-/// surviving nodes know.
+/// Amount that a quorum recovery adds to the highest Raft term of the surviving nodes, to get the
+/// term of its own log entries.
 ///
 /// The lost nodes may have reached higher terms in failed elections while they were isolated. The
 /// recovery must not reuse such a term, because a term must never have two leaders.
@@ -144,8 +144,8 @@ fn is_quorum(voters: &[BTreeSet<u64>], present: &BTreeSet<u64>) -> bool {
     voters.iter().all(|set| set.intersection(present).count() > set.len() / 2)
 }
 
-/// Returns `true` if the survivors could elect a leader without the source node. That leader could
-/// overwrite the forced entries.
+/// Returns `true` if the survivors could elect a leader without the vote of `source_node`, whose
+/// log receives the recovery's entries. Such a leader could overwrite those entries.
 fn can_elect_without_source(group: &GroupPlan) -> bool {
     let mut others = group.voters.clone();
     others.retain(|replica| node_of(*replica) != group.source_node);

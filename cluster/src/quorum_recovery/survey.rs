@@ -85,7 +85,8 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
     let best = best.ok_or(RecoveryError::NotBootstrapped)?.node;
     let source = survivors.iter().find(|survivor| survivor.node == best);
-    let topology = load_topology(source.expect("every report comes from a survivor")).await?;
+    let topology =
+        load_topology(source.expect("every replica report comes from a surviving node")).await?;
     Ok(Survey { groups, topology })
 }
 
@@ -156,8 +157,8 @@ async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     Ok(Topology::clone(&topology))
 }
 
-/// Returns the last applied log id and membership of a group twice: as stored in its checkpoint,
-/// and as stored in its snapshot.
+/// Returns a group's last applied log id and membership from two sources. The first value comes
+/// from the group's checkpoint, and the second from its snapshot.
 fn read_applied(
     stores: &Stores,
     group: GroupId,

@@ -1,5 +1,5 @@
-//! Helpers with which [`crate::tests::allocations`] counts the allocations of replicating and
-//! logging a batch.
+//! Helpers for [`crate::tests::allocations`], which counts the memory allocations needed to
+//! replicate a batch of commands and write it to the log.
 
 use bytes::Bytes;
 use heliograph_storage::GroupId;

@@ -67,8 +67,8 @@ impl AppendTracer {
         }
     }
 
-    /// Records that the log entry at `index` was applied, and starts a trace span for each of its
-    /// messages that is sampled for tracing.
+    /// Records that the log entry at `index` was applied. Starts a trace span for each message in
+    /// the entry that is selected for tracing.
     pub(super) fn on_applied(&self, index: u64, commands: &[Command]) {
         let mut entries = self.entries.lock();
         while entries.front().is_some_and(|entry| entry.index < index && entry.durable_at.is_some())
@@ -87,8 +87,8 @@ impl AppendTracer {
         self.emit_spans(entry);
     }
 
-    /// Records the trace spans that measure the disk write of a log entry's messages. Does nothing
-    /// until the entry is both applied and on disk.
+    /// Records a trace span for each traced message in a log entry. The span measures how long the
+    /// entry took to reach the disk. Does nothing until the entry is both applied and on disk.
     fn emit_spans(&self, entry: &mut TrackedEntry) {
         let Some(durable_at) = entry.durable_at else { return };
         for trace in entry.messages.drain(..) {

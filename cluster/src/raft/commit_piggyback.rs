@@ -10,8 +10,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 
 use super::rpc::AppendRequest;
 
-/// Maximum time that a commit index update waits for entries to piggyback on. This is about 1/8 of
-/// the heartbeat interval, so followers never lag by much.
+/// Maximum time that the leader delays a commit index update, in order to send it together with new
+/// log entries. This is about 1/8 of the heartbeat interval, so followers never lag by much.
 const LINGER: Duration = Duration::from_millis(60);
 
 /// Whether a replication stream has sent its first request.
@@ -37,8 +37,9 @@ pub(super) fn piggyback_commits(
         while state == StreamState::Streaming && request.entries.is_empty() {
             match tokio::time::timeout(LINGER, input.next()).await {
                 Ok(Some(next)) => request = next,
-                // No further request arrived, so send the delayed one. If the input has ended,
-                // polling it again is safe because the stream is fused.
+                // No further request arrived in time, so send the delayed request now. The input
+                // may have ended, but the next iteration can still poll it safely because the
+                // stream is fused.
                 Ok(None) | Err(_) => break,
             }
         }

@@ -10,8 +10,9 @@ use super::{
     types::LogId,
 };
 
-/// Minimum size of an append for which the leader first checks, with an empty request, whether the
-/// follower can use the entries. A smaller append takes no longer than that check.
+/// Minimum size of an `AppendEntries` request for which the leader first sends an empty request, to
+/// check that the follower can use the entries. Sending a smaller request takes no longer than that
+/// check.
 const PROBE_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// The last log id up to which a follower's log is known to be identical to the leader's log.

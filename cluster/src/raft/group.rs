@@ -32,7 +32,8 @@ use crate::watch;
 /// stops acting as leader when the lease expires.
 const LEADER_LEASE_TTL: Duration = Duration::from_secs(1);
 
-/// The value of `catch_up_index` until the replica has received a commit index from a leader.
+/// Placeholder value of `catch_up_index`. It means that the replica has not yet received a commit
+/// index from a leader.
 const NO_INDEX: u64 = u64::MAX;
 
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
@@ -53,7 +54,8 @@ pub(crate) struct RaftGroup {
     /// The last leader, and its term, whose log was verified to contain all entries that this
     /// replica has applied.
     pub(crate) checked_leader: Mutex<Option<(NodeId, u64)>>,
-    /// The replica's Raft term and last log position at the time when it started.
+    /// The replica's Raft term and last log position at startup. `has_participated` compares them
+    /// with the current values.
     at_start: (u64, Option<LogPosition>),
     snapshots: Arc<dyn SnapshotStore>,
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
@@ -168,13 +170,14 @@ impl RaftGroup {
         self.is_stopped.load(Ordering::Acquire)
     }
 
-    /// Returns the Raft id of the voter on `node` in the effective membership.
+    /// Returns the Raft id of the voter on `node`, according to the latest membership in this
+    /// replica's log.
     pub(crate) fn voter_id(&self, node: NodeId) -> Option<u64> {
         self.raft.voter_ids().find(|id| node_of(*id) == node)
     }
 
-    /// Returns `true` if this replica is a voter in the committed membership. Returns `false`
-    /// during joint consensus, when the old voters still count.
+    /// Returns `true` if this replica is a voter in the committed membership. Always returns
+    /// `false` during joint consensus, because the change of voters is not complete yet.
     pub(crate) fn is_committed_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let committed = metrics.borrow_watched().committed_membership_config.clone();
@@ -195,8 +198,8 @@ impl RaftGroup {
     /// Returns `true` if this replica has applied the entries that it missed while the node was
     /// down or its disk was stalled.
     ///
-    /// Under load, [`Self::is_up_to_date`] often changes between `true` and `false`. This result
-    /// stays `true`.
+    /// Once the replica has caught up, the result stays `true` under load. In contrast, the result
+    /// of [`Self::is_up_to_date`] often alternates between `true` and `false`.
     pub(crate) fn has_caught_up(&self) -> bool {
         let index = self.catch_up_index.load(Ordering::Relaxed);
         if index == NO_INDEX && self.leased_term().is_some() {
@@ -206,8 +209,8 @@ impl RaftGroup {
         self.state.applied().index() >= index
     }
 
-    /// Makes `has_caught_up` return `false` until this replica has applied all entries up to the
-    /// next commit index that a leader sends.
+    /// Marks this replica as no longer caught up. `has_caught_up` returns `true` again once the
+    /// replica has received a new commit index from a leader and applied all entries up to it.
     pub(crate) fn restart_catch_up(&self) {
         self.catch_up_index.store(NO_INDEX, Ordering::Relaxed);
     }
@@ -330,8 +333,8 @@ impl RaftGroup {
         }
         match self.raft.client_write(EntryData(data)).await {
             Ok(response) => Ok(response.data),
-            // openraft returns `ForwardToLeader` only before the entry is appended, so a retry is
-            // safe.
+            // Report `NotLeader`, which allows the caller to retry. A retry is safe because
+            // openraft returns `ForwardToLeader` only if it has not appended the entry.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader { leader: forward.leader_id.map(node_of) })
             }
@@ -428,8 +431,8 @@ impl RaftGroup {
     /// openraft rejects vote requests while the lease is valid.
     pub(crate) async fn expire_leader_lease(&self) {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        // Send openraft a leadership transfer request that names a nonexistent node. Its only
-        // effect is that openraft stops honoring the current leader's lease.
+        // To make openraft stop honoring the current leader's lease, send it a request to transfer
+        // the leadership to a node that does not exist. The request has no other effect.
         let no_target = u64::MAX;
         let request = TransferLeaderRequest::new(vote, no_target, None);
         if let Err(error) = self.raft.handle_transfer_leader(request).await {

@@ -1,9 +1,9 @@
-//! A compact summary of the entries that a replica has applied.
+//! A compact summary of the log entries that a replica has applied.
 //!
 //! Raft assumes that a committed entry is never lost, so it never compares committed entries. A
 //! disk rollback breaks that assumption. Two replicas can then apply different entries at the same
-//! index, and even in the same term. Comparing histories reveals this, also after the logs have
-//! been purged.
+//! index, and even in the same term. Comparing the summaries of two replicas reveals such a
+//! difference, even after their logs have been purged.
 
 use heliograph_storage::LogPosition;
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,8 @@ struct TermSpan {
     term: u64,
     first: u64,
     last: u64,
-    /// The log index and the hash of the first entry in this term that has commands. If two leaders
-    /// were elected for the same term, their entries have different hashes.
+    /// The log index and the hash of this term's first non-blank entry. If two leaders were elected
+    /// for the same term, the hashes reveal that they wrote different entries.
     sample: Option<(u64, u32)>,
 }
 
@@ -69,8 +69,9 @@ impl AppliedHistory {
 impl TermSpan {
     fn conflicts_with(&self, other: &Self) -> bool {
         match self.term.cmp(&other.term) {
-            // In a Raft log, all entries of an earlier term come before those of a later term.
-            // Index ranges that break this rule come from different logs.
+            // In one Raft log, all entries of an earlier term come before all entries of a later
+            // term. If the two index ranges break this rule, they come from different logs and
+            // therefore conflict.
             std::cmp::Ordering::Less => self.last >= other.first,
             std::cmp::Ordering::Greater => other.last >= self.first,
             std::cmp::Ordering::Equal => {

@@ -48,8 +48,8 @@ const MEMBERSHIP_TAG: u8 = 0x80;
 /// so an append request with its headers always fits in one frame.
 const MAX_READ_BYTES: usize = 1024 * 1024;
 
-/// Minimum time between two saves of a history that only grew within its last term. Nothing waits
-/// for such a save, but it costs a sync on an otherwise idle disk.
+/// Minimum time between two disk writes of the summary of applied entries, as long as the Raft term
+/// is unchanged. No request waits for these writes, but each one causes a disk sync.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The data that the log store keeps together with a group's Raft vote: the vote itself and a
@@ -72,9 +72,11 @@ pub(crate) struct GroupLog {
     incarnation: u32,
     appended_bytes: Arc<AtomicU64>,
     record: Arc<Mutex<VoteRecord>>,
-    /// Whether the history is written to disk. Release 0.2.0 cannot read it.
+    /// Whether the summary of applied entries is written to disk. Writing is optional because
+    /// Heliograph 0.2.0 cannot read the summary.
     saves_history: Arc<AtomicBool>,
-    /// Records disk spans for traced messages. `None` unless message tracing is enabled.
+    /// Measures how long the log entries of traced messages take to reach the disk. `None` if
+    /// message tracing is disabled.
     append_tracer: Option<Arc<AppendTracer>>,
 }
 
@@ -105,8 +107,8 @@ impl GroupLog {
         }
     }
 
-    /// Makes this log write its summary of applied entries to disk once `flag` is set. Has no
-    /// effect if the log already writes the summary.
+    /// Sets the flag that enables saving the summary of applied entries to disk. If this log
+    /// already saves the summary, it keeps doing so and ignores `flag`.
     pub(crate) fn with_history_flag(self, flag: &Arc<AtomicBool>) -> Self {
         if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
     }
@@ -136,7 +138,7 @@ impl GroupLog {
         }
     }
 
-    /// Stops saving the history in the background.
+    /// Stops the background writes that save the summary of applied entries to disk.
     pub(crate) fn close_history(&self) {
         self.record.lock().is_closed = true;
     }
@@ -310,7 +312,8 @@ impl GroupLog {
     /// Waits until all appended entries are durable on this node. An entry can be applied earlier,
     /// once a majority of other replicas has it.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
-        // A group's writes complete in order, so an empty append acts as a barrier.
+        // Append an empty list of entries and wait for it. A group's writes complete in order, so
+        // all earlier appends are then durable too.
         self.write_durably(|store, done| store.append(self.group, Vec::new(), done)).await
     }
 

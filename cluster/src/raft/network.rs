@@ -97,7 +97,8 @@ fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
         // Report a timeout as a network error, which makes openraft retry at once. The peer may
         // have processed the request, but it ignores duplicates.
         CallError::DeadlineExceeded(_) => NetworkError::new(error).into(),
-        // Report all other errors as `Unreachable`, which makes openraft back off.
+        // For any error other than a timeout, report the peer as `Unreachable`, so that openraft
+        // waits before it retries.
         _ => Unreachable::new(error).into(),
     }
 }
@@ -143,7 +144,7 @@ impl GroupClient {
             return Err(Unreachable::from_string("the local disk is stalled").into());
         }
         if !self.factory.gate.allows(self.factory.network.as_ref(), self.target) {
-            let reason = "the peer has not confirmed this node's progress counter";
+            let reason = "the peer has not yet checked this node for a disk rollback";
             return Err(Unreachable::from_string(reason).into());
         }
         let target = RpcTarget { group: self.factory.group, incarnation: self.incarnation };
@@ -289,8 +290,9 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         match self.factory.group {
-            // Followers of the metadata group react to each committed entry, so send them the
-            // commit index at once. For shards, it can wait for the next append.
+            // Send a new commit index at once to followers of the metadata group, because they act
+            // on each committed entry. For a shard, delay the commit index so that it can be sent
+            // with the next entries.
             METADATA_GROUP => stream_append_sequential(self, input, option),
             _ => stream_append_sequential(self, piggyback_commits(input), option),
         }
@@ -506,8 +508,9 @@ mod tests {
         let option = RPCOption::new(Duration::from_secs(1));
         client.append_entries(request(8, 1), option.clone()).await.unwrap_err();
         assert!(client.factory.reverted.take().contains(&(GroupId(1), TARGET)));
-        // Send the same request from a leader of a new term. The follower has acknowledged nothing
-        // to this leader, so the response is an ordinary conflict and not a loss of entries.
+        // Send the same request as a leader of a new term. The follower has not acknowledged any
+        // entries to this leader, so its conflict response must not be reported as a loss of
+        // entries.
         let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
         assert_eq!(
             client.append_entries(from_new_leader, option).await.unwrap(),

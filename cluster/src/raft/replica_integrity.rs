@@ -31,7 +31,8 @@ pub(crate) fn check_integrity(
     let last = log.last.map_or(0, |last| last.index);
     if purged > applied.max(snapshot) {
         return ReplicaIntegrity::Corrupt(
-            "the log was purged beyond both the checkpoint and the snapshot",
+            "the log was purged beyond both the checkpoint and the snapshot, so some entries \
+             are lost",
         );
     }
     if last < applied {

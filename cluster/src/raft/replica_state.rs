@@ -37,7 +37,8 @@ use crate::{
     watch,
 };
 
-/// The type of a group's state machine, and the receiver of its output.
+/// Whether a Raft group is the metadata group or a shard, and where the group's state machine
+/// publishes its changes.
 pub(crate) enum GroupKind {
     /// The metadata group. It publishes the cluster topology (the nodes and the placement of
     /// replicas) on this watch channel.
@@ -47,7 +48,7 @@ pub(crate) enum GroupKind {
     Shard {
         /// The id of the shard.
         shard: ShardId,
-        /// The limits that the shard's state machine enforces.
+        /// The limits on messages and mailboxes that the shard's state machine enforces.
         limits: ShardConfig,
         /// The observer that is notified of the changes made by applied log entries, such as a
         /// newly stored message.
@@ -63,8 +64,8 @@ pub(crate) enum Proposer {
     /// node's actors are notified of the changes.
     Local,
     /// Another replica proposed the entry, or this replica proposed it in an earlier term. This
-    /// node's actors need no notification of the changes, because a leader starts to act only after
-    /// applying all entries of earlier terms.
+    /// node's actors are not notified of the entry's changes. They need no notification, because a
+    /// leader starts to serve requests only after it has applied all entries of earlier terms.
     Remote,
 }
 
@@ -126,8 +127,8 @@ const MAX_DIGESTS: usize = 64;
 /// Interval, on the shard's clock, at which all replicas write a checkpoint at the same log index
 /// so that their data can be compared. This adds one checkpoint for every ten regular ones.
 const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
-/// Time by which each shard's periodic checkpoint for comparing replicas is shifted from that of
-/// the previous shard, so that the shards do not all write at once.
+/// Offset between the times at which consecutive shards write the periodic checkpoint that is used
+/// to compare replicas. The offset keeps the shards from all writing at once.
 const DIGEST_STAGGER_MS: u64 = 1100;
 
 fn load_machine(
@@ -153,10 +154,11 @@ impl Machine {
 }
 
 impl ReplicaState {
-    /// Opens a group's applied state.
+    /// Opens the state that a replica has built by applying its Raft log.
     ///
-    /// If the snapshot is newer than the checkpoint, it is installed first. This happens if the
-    /// state store was lost, or the node stopped just after receiving the snapshot.
+    /// If the replica's snapshot is newer than its checkpoint, installs the snapshot first. That is
+    /// the case if the state store was lost, or if the node stopped just after receiving the
+    /// snapshot.
     pub(crate) async fn open(
         kind: GroupKind,
         store: GroupState,
@@ -213,8 +215,8 @@ impl ReplicaState {
         Ok(this)
     }
 
-    /// Returns the result of the consistency check made when the replica was opened. Callers check
-    /// it before starting Raft.
+    /// Returns whether the replica's log, checkpoint and snapshot were consistent when the replica
+    /// was opened. Check this result before starting Raft.
     pub(crate) fn integrity(&self) -> ReplicaIntegrity {
         self.integrity
     }
@@ -229,7 +231,7 @@ impl ReplicaState {
         }
     }
 
-    /// Returns why a recently removed message was removed. Backs
+    /// Returns the reason why a message was recently removed from its mailbox. Implements
     /// [`crate::ShardHandle::removal_reason`].
     pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         match &self.inner.lock().machine {
@@ -238,8 +240,8 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the storage that the shard uses for messages from the senders with the most data,
-    /// and from newly registered devices.
+    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
+    /// stored data, and newly registered devices.
     pub(crate) fn usage(&self) -> ShardUsage {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => ShardUsage {
@@ -359,7 +361,8 @@ impl ReplicaState {
         };
         inner.applied.log_id = Some(entry.log_id);
         self.update_write_stall(&inner);
-        // Release the lock first, because the observer may read the rows.
+        // Release the lock on `inner` before notifying the observer. The observer may read the
+        // shard's rows, which takes the same lock.
         drop(inner);
         let commands = match &entry.payload {
             EntryPayload::Normal(data) => Some(data.0.as_ref()),
@@ -418,7 +421,8 @@ impl ReplicaState {
         }
     }
 
-    /// Removes and returns the blobs that the shard has stopped referencing since the last call.
+    /// Returns the blobs that the shard has stopped referencing since the last call, so that their
+    /// files can be deleted.
     pub(crate) fn take_released(&self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut *self.released_blobs.lock())
     }
@@ -460,8 +464,8 @@ impl ReplicaState {
             machine.flush(&mut rows)?;
         }
         rows.set_applied(inner.applied.encode());
-        // Store the number of synced log records in the checkpoint, so that the next startup can
-        // detect a log that has lost records.
+        // Record in the checkpoint how many log records have been synced. At the next startup, a
+        // log with fewer records is known to have lost data.
         self.store.set_log_records(self.log.durable_records());
         Ok(rows.freeze())
     }
@@ -484,11 +488,11 @@ impl ReplicaState {
         self.checkpoint_and_signal(()).await
     }
 
-    /// Returns the number of the current period of `DIGEST_PERIOD_MS` on the shard's clock. Returns
-    /// `None` if the replicas do not compare their data.
+    /// Returns the number of the current period on the shard's clock, where each period lasts
+    /// `DIGEST_PERIOD_MS`. Returns `None` if the comparison of data between replicas is disabled.
     ///
-    /// The number changes at the same log entry on all replicas. Each replica then writes a
-    /// checkpoint, whose hash the replicas can compare.
+    /// The number changes at the same log entry on all replicas. Each replica writes a checkpoint
+    /// at that entry, so the replicas can compare the hashes of their checkpoints.
     pub(super) fn digest_period(&self) -> Option<u64> {
         let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
         let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
@@ -499,8 +503,8 @@ impl ReplicaState {
     /// soon as that state is captured, while the write continues in the background.
     pub(super) async fn start_checkpoint(self: &Arc<Self>) {
         let (this, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
-        // Ignore a checkpoint error here. The state store then stops accepting writes, and the node
-        // reports that as a disk failure.
+        // A checkpoint error can be ignored here. After such an error the state store rejects all
+        // writes, and the node reports a disk failure.
         tokio::spawn(async move { drop(this.checkpoint_and_signal(signal).await) });
         let _ = frozen.await;
     }
@@ -565,9 +569,9 @@ impl ReplicaState {
         const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
-            // Wait if a snapshot from the leader is newer than the applied state and is not
-            // installed yet. It must not be overwritten, because the log is purged up to that
-            // snapshot before the installation.
+            // If a newer snapshot from the leader is stored but not installed yet, wait for its
+            // installation. Overwriting that snapshot would lose entries, because the log is purged
+            // up to it before it is installed.
             let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
             if current <= self.applied().log_id
                 && let Some(frozen) = self.freeze().map_err(io::Error::other)?

@@ -138,8 +138,8 @@ async fn restart_before_snapshot_installation_is_not_corruption() {
     }
 }
 
-/// Uncommitted entries may extend past the snapshot. If they were kept, Raft would consider the log
-/// corrupt.
+/// When a replica reopens with a received snapshot, it must discard its uncommitted log entries,
+/// including those after the snapshot's last index. Otherwise Raft would consider the log corrupt.
 #[tokio::test(start_paused = true)]
 async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
     let (ahead, behind) = (replica(17).await, replica(0).await);
@@ -151,8 +151,8 @@ async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
     assert_eq!((last, last.map(|last| last.index)), (behind.state.applied().log_id, Some(17)));
 }
 
-/// A log that has lost entries must still be reported as corrupt after `align_with_snapshot`.
-/// Quorum recovery calls that function before any check for corruption has run.
+/// `align_with_snapshot` must not hide that a log has lost entries. This matters because quorum
+/// recovery calls that function before the log is checked for corruption.
 #[tokio::test(start_paused = true)]
 async fn truncated_log_stays_corrupt_after_receiving_snapshot() {
     let (ahead, corrupt) = (replica(17).await, replica(7).await);
@@ -270,8 +270,8 @@ async fn busy_replicas_record_same_digest_at_same_index() {
         let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
         let replica = replica_with_kind(kind, 0).await;
         let mut machine = super::state_machine::GroupStateMachine(Arc::clone(&replica.state));
-        // Apply one entry per minute. With a `DIGEST_PERIOD_MS` of 5 minutes, each replica writes a
-        // checkpoint at the fifth entry.
+        // Apply one entry per minute of the shard's clock. `DIGEST_PERIOD_MS` is 5 minutes, so each
+        // replica must write a checkpoint at the fifth entry.
         for index in 1..=7 {
             let commands = vec![Command::Enqueue(message(1, "alice", &format!("m{index}"), "hi"))];
             let data = EntryData(CommandBatch { time_ms: index * 60_000, commands }.encode());

@@ -15,12 +15,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::types::{TypeConfig, Vote};
 use crate::rpc::service_tag;
 
-/// First byte of a version 2 Raft RPC header, which also names the incarnation (generation) of the
-/// target replica. A version 1 header starts with an `RpcKind` code, and no such code has this
-/// value.
+/// First byte of a version 2 Raft RPC header. Version 2 adds the incarnation (generation number) of
+/// the target replica. The value differs from every `RpcKind` code, because a version 1 header
+/// starts with such a code.
 const HEADER_V2_TAG: u8 = 0x82;
-/// Buffer space reserved for a request's header, vote and two log ids. If it is too small, the last
-/// field causes the whole buffer to be reallocated and copied.
+/// Buffer space reserved for the parts of a Raft request other than its entries: the header, the
+/// vote and two log ids. With less space, encoding the last field would reallocate and copy the
+/// whole buffer.
 const FRAMING_BYTES: usize = 96;
 
 /// The replica that a Raft RPC is addressed to.
@@ -77,7 +78,8 @@ impl RpcKind {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotBegin {
     pub(crate) vote: Vote,
-    /// The snapshot's encoded `AppliedState`, as stored in its file.
+    /// The last applied log id and membership of the snapshot (an encoded `AppliedState`), as
+    /// stored in the snapshot's file.
     pub(crate) applied: Bytes,
     /// The size of the snapshot in bytes.
     pub(crate) bytes: u64,

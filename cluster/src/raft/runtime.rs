@@ -31,7 +31,8 @@ pub(crate) struct RaftRng;
 impl RaftRng {
     fn next(&self) -> u64 {
         let Some(state) = SEED.get() else { return rand::rng().next_u64() };
-        // SplitMix64 (Steele, Lea, Flood 2014): any seed gives a full-period sequence.
+        // Generate the next number with the SplitMix64 algorithm (Steele, Lea, Flood 2014), which
+        // has its full period for any seed.
         let state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         SEED.set(Some(state));
         let mixed = (state ^ (state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -67,12 +68,13 @@ impl rand_core::TryRng for RaftRng {
 /// interval and share packets and system calls.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(250);
 
-/// The shortest heartbeat interval that the coalesced timers support.
+/// The shortest supported Raft heartbeat interval. The limit exists because Raft's timers fire only
+/// at multiples of `TIMER_GRANULARITY`.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = TIMER_GRANULARITY.saturating_mul(2);
 
-/// Amount by which the Raft heartbeat interval is shortened, so that a heartbeat is already due
-/// when the shared timer fires. A heartbeat that became due at exactly that moment could miss the
-/// timer and wait for the next one.
+/// Amount that is subtracted from the Raft heartbeat interval. Raft's timers fire only at multiples
+/// of `TIMER_GRANULARITY`, so a heartbeat must become due slightly before a timer fires. Otherwise
+/// the heartbeat could miss that timer and wait for the next one.
 pub(crate) const HEARTBEAT_LEAD_TIME: Duration = Duration::from_millis(60);
 
 /// Sleeps shorter than this complete immediately. openraft sleeps for 1 µs to batch log
@@ -256,7 +258,8 @@ mod tests {
 
     #[tokio::test]
     async fn very_short_sleep_completes_immediately() {
-        // The timer origin must be in the past, even if no other test has initialized it yet.
+        // This test needs `TIMER_ORIGIN` to be in the past. Initialize it now in case no other test
+        // has done so, and then let some time pass.
         LazyLock::force(&TIMER_ORIGIN);
         RaftRuntime::sleep(Duration::from_millis(2)).await;
         let sleep = RaftRuntime::sleep_until(TokioInstant::now() + Duration::from_micros(1));

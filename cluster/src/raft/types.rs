@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{machine::Outcome, metadata::MetadataOutcome};
 
-/// The bytes of one log entry: an encoded batch of commands, opaque to Raft. Cloning shares them.
+/// The payload of one Raft log entry: an encoded batch of commands that Raft does not interpret.
+/// Clones share the same bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct EntryData(pub(crate) Bytes);
@@ -38,8 +39,9 @@ pub(crate) enum EntryResponse {
 }
 
 openraft::declare_raft_types!(
-    /// The openraft types: one leader per term, opaque entry bytes, and no per-node data. Node
-    /// addresses are stored in the metadata group.
+    /// The type configuration for openraft. Each term has at most one leader, and log entries are
+    /// plain bytes. Raft stores no data about nodes, because their addresses are stored in the
+    /// metadata group.
     pub(crate) TypeConfig:
         D = EntryData,
         R = EntryResponse,

@@ -11,8 +11,9 @@ use std::{
     time::Duration,
 };
 
-/// Number of unflushed bytes above which entries are delayed. Changes take about three times their
-/// size in memory while they are written.
+/// Limit on the size of applied changes that wait in memory for a checkpoint. Above this limit, the
+/// node delays applying further log entries. While a checkpoint writes the changes, they need about
+/// three times their size in memory.
 pub(super) const SOFT_LIMIT_BYTES: usize = 128 * 1024 * 1024;
 /// Number of unflushed bytes at which the delay per entry reaches [`MAX_DELAY`].
 const HARD_LIMIT_BYTES: usize = 256 * 1024 * 1024;

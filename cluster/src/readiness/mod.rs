@@ -1,7 +1,7 @@
-//! Node readiness.
+//! Decides whether this node is ready.
 //!
-//! A rolling restart moves on to the next node once this one is ready. Ready therefore means that
-//! the cluster can again tolerate the loss of another node.
+//! A rolling restart stops the next node as soon as this node reports that it is ready. This node
+//! must therefore report ready only when the cluster can tolerate the loss of another node.
 
 pub(crate) mod monitor;
 pub(crate) mod replica_health;
@@ -69,10 +69,10 @@ impl Readiness {
         self.process.config.host.lacks_client_certificate().then_some(NO_CLIENT_CERTIFICATE)
     }
 
-    /// Returns the reason why clients should use another node, if there is one.
+    /// Returns the reason why clients should use another node, or `None` if they can use this node.
     ///
-    /// After startup, a few leaderless shards are not such a reason. They affect all nodes equally,
-    /// and the other shards remain available.
+    /// After startup, clients are not redirected only because some shards have no leader. Every
+    /// other node has the same problem, and the remaining shards are still available.
     pub(crate) fn redirect_reason(&self) -> Option<&'static str> {
         let reason = self.not_ready_reason()?;
         let shards = self.membership.topology().map_or(0, |topology| topology.shards().count());
@@ -82,22 +82,24 @@ impl Readiness {
         if !is_partially_available {
             return Some(reason);
         }
-        // Some shards have no leader, and their replicas cannot catch up without one. Ignore
-        // `CatchingUp`, but redirect clients for any other problem.
+        // Some shards have no leader, so their replicas cannot catch up on any node. Do not
+        // redirect clients because of `CatchingUp`, but do redirect them for any other problem.
         self.voter_problem()
             .filter(|problem| *problem != HealthProblem::CatchingUp)
             .map(HealthProblem::describe)
             .or_else(|| self.certificate_reason())
     }
 
-    /// Runs most of the checks of [`Self::not_ready_reason`]. Leaves out those that require the
-    /// replicas to have caught up with their leaders.
+    /// Returns the reason why this node is not ready, like [`Self::not_ready_reason`], but with
+    /// fewer checks. In particular, it does not check whether the replicas have caught up with
+    /// their leaders.
     fn base_not_ready_reason(&self) -> Option<&'static str> {
         // Check for corrupt replicas first, because the checks below need a working metadata
         // replica.
         if !self.replicas.corrupt.lock().is_empty() {
             return Some(
-                "a corrupt, rolled-back or diverged replica will be re-seeded when its group has a leader: see the log",
+                "a corrupt, rolled-back or diverged replica will be re-seeded when its group \
+                 has a leader: see the log of this node for details",
             );
         }
         let Some(topology) = self.membership.topology() else {

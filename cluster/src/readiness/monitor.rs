@@ -21,7 +21,8 @@ const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The availability of voters, according to their heartbeats.
 #[derive(Debug, Default)]
 struct QuorumStatus {
-    /// Voters that are silent or whose disk does not work.
+    /// Ids of the nodes that are voters but are unavailable, because they send no heartbeats or
+    /// their disk does not work.
     unavailable: BTreeSet<u16>,
     /// The number of groups whose available voters do not form a majority.
     groups_lost: usize,
@@ -52,8 +53,8 @@ impl QuorumStatus {
 /// logged.
 #[derive(Debug, Default)]
 struct HealthMonitor {
-    /// Whether the node has been ready at least once. Before that, the startup code logs its
-    /// progress.
+    /// Whether the node has been ready at least once. Readiness changes are logged only after that,
+    /// because the startup code logs its own progress.
     was_ready: bool,
     not_ready_reason: Option<&'static str>,
     unavailable: BTreeSet<u16>,
@@ -84,8 +85,9 @@ impl HealthMonitor {
         if self.ticks_without_quorum >= QUORUM_GRACE_TICKS {
             let nodes: Vec<_> = self.unavailable.iter().map(u16::to_string).collect();
             let detail = format!(
-                "Groups without a quorum: {groups_lost}. They accept and deliver nothing. \
-                 Unavailable nodes: {}. Start these nodes, or repair their disks or network.",
+                "Groups without a quorum: {groups_lost}. These Raft groups cannot accept or \
+                 deliver messages. Unavailable nodes: {}. Start these nodes, or repair their \
+                 disks or network.",
                 nodes.join(", ")
             );
             health.alarms.raise(AlarmKind::QuorumLost, None, detail);
@@ -141,7 +143,8 @@ pub(crate) async fn run(readiness: Arc<Readiness>) {
     process.stopping.run_until_cancelled(monitor_loop).await;
 }
 
-/// Clears the quorum alarm ahead of the next tick, so that a status report is never out of date.
+/// Clears the alarm for a lost quorum at once if all groups have a quorum again. Without this call,
+/// a status report could show the alarm until the next periodic check.
 pub(crate) fn clear_stale_alarm(membership: &Membership, health: &NodeHealth) {
     let is_active = health.alarms.is_active(AlarmKind::QuorumLost);
     if is_active && QuorumStatus::compute(membership, health, None).groups_lost == 0 {
@@ -157,7 +160,8 @@ pub(crate) fn warn_if_stop_loses_quorum(membership: &Membership, health: &NodeHe
         tracing::warn!(
             groups = groups_lost,
             unavailable_nodes = ?unavailable,
-            "stopping this node leaves groups without a quorum"
+            "stopping this node leaves groups without a quorum, because other voters are \
+             already unavailable"
         );
     }
 }

@@ -1,8 +1,9 @@
 //! The definition of a healthy replica.
 //!
-//! Readiness, the cluster status, `drain --wait` and placement changes all use
-//! [`ReplicaCondition::problem`]. Readiness applies it to the node's own state. The others apply it
-//! to node reports and add problems that a node cannot detect itself (see `admin::voter_health`).
+//! The readiness check, the cluster status, `drain --wait` and replica moves all use
+//! [`ReplicaCondition::problem`]. The readiness check evaluates this node's own state. The other
+//! three evaluate the reports of all nodes, and add problems that a node cannot detect itself (see
+//! `admin::voter_health`).
 
 use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 use heliograph_storage::GroupId;
@@ -42,7 +43,7 @@ impl HealthProblem {
     }
 }
 
-/// A node's condition, as observed by the node itself.
+/// The health of a node's disk and the node's active alarms, as observed by the node itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeCondition<'a> {
     pub(crate) disk_failed: bool,

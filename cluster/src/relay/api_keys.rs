@@ -95,8 +95,9 @@ struct CachedKey {
 #[derive(Default)]
 pub(crate) struct KeyCache {
     entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
-    /// Counters of API key revocations, indexed by the key's hash slot modulo 32. They prevent
-    /// caching a key that was revoked while it was being looked up.
+    /// Counters of API key revocations. A key uses the counter at its hash slot modulo 32. If that
+    /// counter changes while the key is being looked up, the key may have been revoked and is not
+    /// cached.
     epochs: [AtomicU64; 32],
 }
 

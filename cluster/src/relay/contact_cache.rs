@@ -49,7 +49,8 @@ pub(crate) async fn propose_change(
 pub(crate) struct ContactCache(Mutex<BTreeMap<(MailboxKey, u64), Instant>>);
 
 impl ContactCache {
-    /// Removes a device's cached contacts after its contact settings change.
+    /// Removes a device's contacts from this cache. Called when the device's contact settings
+    /// change.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
         let mut cache = self.0.lock();
         let keys: Vec<_> =
@@ -59,7 +60,8 @@ impl ContactCache {
         }
     }
 
-    /// Records a message's recipient as a contact of the sender, so that replies are accepted.
+    /// Records a message's recipient as a contact of the sender, so that the sender's mailbox
+    /// accepts replies from that recipient.
     pub(crate) async fn record(
         &self,
         router: &ShardRouter,

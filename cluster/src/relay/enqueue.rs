@@ -9,9 +9,9 @@ use crate::{
     model::{MailboxKey, MessageId},
 };
 
-/// Builds the command that stores a message in its mailbox, without information about the send
-/// order. `origin` (the kind of sender) is included only if all nodes support the feature
-/// `SenderControls`.
+/// Builds the command that stores a message in its mailbox. The command's `order` field is left at
+/// its default. `origin` describes the kind of sender, and is included only if all nodes support
+/// the feature `SenderControls`.
 pub(crate) fn build_enqueue(
     message: NewMessage,
     origin: MessageOrigin,

@@ -1,9 +1,8 @@
-//! Ephemeral frames, which are never stored and go directly to the nodes that hold the recipient's
-//! connections.
+//! Forwards ephemeral frames: live data, such as call audio, that is never stored.
 //!
-//! The sender's node gets the list of those nodes from the shard's leader and caches it. The list
-//! is refreshed after 1 s, or when a node reports that the recipient has disconnected. Frames may
-//! be dropped under load.
+//! A frame goes directly to the nodes to which the recipient is connected. The sender's node gets
+//! the list of those nodes from the shard's leader and caches it. The list is refreshed after 1 s,
+//! or when a node reports that the recipient has disconnected. Frames may be dropped under load.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

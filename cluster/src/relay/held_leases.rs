@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::leader::granted_leases::LEASE_TTL;
 use crate::model::ShardId;
 
-/// Identifies the lease under which a shard's leader accepted a mailbox subscription or allowed an
-/// API key to be cached: the leader's node, the lease id and the Raft term.
+/// Identifies a lease that a shard's leader has granted to this node. A mailbox subscription or a
+/// cached API key is valid only as long as its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) node: NodeId,
@@ -53,7 +53,8 @@ impl HeldLeases {
     /// Records that the leader of `shard` has granted this node a lease. Returns the shards whose
     /// earlier leases are now invalid, or `None` if `grant` is itself outdated.
     ///
-    /// If the same leader returns a new lease id, it has discarded the previous lease.
+    /// A new lease id from the same leader means that the leader has discarded its previous lease
+    /// to this node.
     pub(crate) fn on_granted(
         &mut self,
         shard: ShardId,
@@ -110,9 +111,9 @@ impl HeldLeases {
             .collect()
     }
 
-    /// Extends a lease after the leader `node` has renewed it. The new period starts at `sent_at`,
-    /// when the renewal request was sent. Removes `lost_shards`, which `node` no longer leads, from
-    /// the lease.
+    /// Records that the leader `node` has renewed a lease. The lease's new duration counts from
+    /// `sent_at`, the time at which the renewal request was sent. The lease no longer covers
+    /// `lost_shards`, because `node` has stopped leading them.
     pub(crate) fn on_renewed(
         &mut self,
         node: NodeId,

@@ -1,8 +1,8 @@
-//! Handles message contents that are too large to store in a row.
+//! Handles messages whose content is too large to store directly in a shard's rows.
 //!
-//! The content is uploaded as a blob to the replicas of the recipient's shard before the message is
-//! enqueued. The message carries only a reference, and the recipient's node fetches the blob on
-//! delivery.
+//! The content is first uploaded as a blob to the replicas of the recipient's shard. The message is
+//! then stored with only a reference to the blob. When the message is delivered, the recipient's
+//! node fetches the blob.
 
 use std::sync::Arc;
 
@@ -39,10 +39,10 @@ impl LargeContent {
         Self { router: Arc::clone(router), blobs: Arc::clone(blobs), health: Arc::clone(health) }
     }
 
-    /// Builds the enqueue command for a message, and splits off the content if it must be uploaded
-    /// as a blob.
+    /// Builds the command that stores a message. If the content is so large that it must be
+    /// uploaded as a blob, returns the content separately from the command.
     ///
-    /// The content is boxed to keep the future of every send small.
+    /// The content is boxed so that it does not enlarge the future of every send.
     pub(crate) fn prepare_enqueue(
         &self,
         message: NewMessage,
@@ -104,8 +104,8 @@ impl LargeContent {
         match self.blobs.reader.read(shard, blob, 0, deadline).await {
             Ok(content) => {
                 message.blob = None;
-                // If the message is a copy for a linked device, `content` holds a short prefix. Put
-                // that prefix before the content that was read from the blob.
+                // A message that was copied for a linked device keeps a short prefix in
+                // `message.content`. Its full content is that prefix followed by the blob's bytes.
                 message.content = match message.content.is_empty() {
                     true => content,
                     false => [message.content, content].concat().into(),

@@ -183,8 +183,8 @@ impl RelayService {
         replay::contains_message(&self.router, message, deadline).await
     }
 
-    /// Stores a message in its mailbox again. The message was recovered from a saved copy of a
-    /// diverged replica.
+    /// Puts a recovered message back into its mailbox. The message comes from a saved copy of a
+    /// replica whose data differed from the majority.
     pub(crate) async fn replay(
         &self,
         message: StoredMessage,
@@ -200,8 +200,8 @@ impl RelayService {
         self.sessions.index.close_all(CloseReason::NodeRestarting);
         if !self.sessions.flush_acks(timeout).await {
             tracing::info!(
-                "drain timed out with unconfirmed acknowledgements, their messages will be \
-                 redelivered"
+                "drain timed out before all acknowledgements were committed, so the affected \
+                 messages will be redelivered"
             );
         }
     }

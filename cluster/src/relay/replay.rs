@@ -16,10 +16,10 @@ use crate::{
     model::MAX_INLINE_CONTENT_BYTES,
 };
 
-/// Returns whether the message is still in its mailbox or was recently removed from it.
+/// Returns whether a recovered message is still in its mailbox or was recently removed from it.
 ///
-/// Sending the message again would detect a duplicate only within the deduplication window. This
-/// check also finds older messages that are still in the mailbox.
+/// The shard's own duplicate detection is not enough here, because it covers only recently sent
+/// messages. This check also finds older messages that are still in the mailbox.
 pub(crate) async fn contains_message(
     router: &ShardRouter,
     message: &StoredMessage,
@@ -65,8 +65,8 @@ pub(crate) async fn replay(
         content,
         order: SendOrder::default(),
         blob: None,
-        // The cluster already accepted this message once. Use an origin that is exempt from the
-        // sender's quota, so that the quota does not apply a second time.
+        // Use the origin `Entity`, which is exempt from the sender's quota. The cluster already
+        // accepted this message once, so the quota must not apply again.
         origin: MessageOrigin::Entity,
         receipt: None,
     });

@@ -38,8 +38,8 @@ const REQUEST_BUFFER_BYTES: usize = 256;
 /// Initial buffer size for encoding a response. Most responses are short confirmations.
 const RESPONSE_BUFFER_BYTES: usize = 64;
 
-/// A request to a shard's leader. The exceptions are `DropKeys` and `RefreshKeys`, which a leader
-/// sends to lease holders.
+/// A request to a shard's leader. Only `DropKeys` and `RefreshKeys` go in the other direction, from
+/// a leader to the nodes that cache API keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum RelayRequest {
     /// Stores a message. The response is [`RelayResponse::Done`].
@@ -64,8 +64,8 @@ pub(crate) enum RelayRequest {
     },
     /// Registers a device or issues it another API key. The response is [`RelayResponse::Done`].
     Register(Register),
-    /// Looks up an API key, and allows the requesting node to cache the key while its lease is
-    /// valid. The response is [`RelayResponse::Key`].
+    /// Looks up an API key. The requesting node may cache the key for as long as the node's lease
+    /// from the leader is valid. The response is [`RelayResponse::Key`].
     Authenticate {
         /// Boot id of the requesting process.
         boot_id: u64,
@@ -97,8 +97,9 @@ pub(crate) enum RelayRequest {
         /// One entry for each connection to subscribe.
         entries: Vec<SubscribeEntry>,
     },
-    /// Reports written and acknowledged messages. The response is [`RelayResponse::Updated`], sent
-    /// after a quorum has persisted the acknowledgements.
+    /// Reports which messages were written to client sockets, and which messages the clients
+    /// acknowledged. The response is [`RelayResponse::Updated`], sent after a quorum has persisted
+    /// the acknowledgements.
     Update {
         /// The shard that owns the mailboxes of all entries.
         shard: ShardId,
@@ -116,8 +117,9 @@ pub(crate) enum RelayRequest {
         /// The shards for which the leader granted the lease, each with the leader's Raft term at
         /// that time.
         shards: Vec<(ShardId, u64)>,
-        /// Session id and last delivery number of each connection that received deliveries since
-        /// the last renewal.
+        /// The connections that have received messages since the last lease renewal. Each pair is a
+        /// session id and the number of the last delivery (batch of messages) that the session
+        /// received.
         received: Vec<(u64, u64)>,
     },
     /// Sent by a leader to make a node stop accepting revoked API keys. The response is
@@ -134,11 +136,12 @@ pub(crate) enum RelayRequest {
         entity: EntityAddress,
         /// The ranges of rows to read.
         ranges: Vec<RowRange>,
-        /// The change that this read prepares, if any. The leader acquires the entity's write lock
-        /// for that change before it reads the rows.
+        /// Set if the caller reads the entity in order to change it, and identifies that change.
+        /// The leader then acquires the entity's write lock before it reads the rows.
         lock_for: Option<ChangeCause>,
     },
-    /// Applies an entity command to a shard. The response is [`RelayResponse::Done`].
+    /// Proposes a command that changes a shard's entities or their message queues. The response is
+    /// [`RelayResponse::Done`].
     Entities {
         /// The shard that applies the command.
         shard: ShardId,
@@ -153,13 +156,14 @@ pub(crate) enum RelayRequest {
         /// Changes to the set of watched entities since the last request.
         request: WatchRequest,
     },
-    /// Reassigns a device id to another public key. The response is [`RelayResponse::Done`].
+    /// Transfers a device id to a new owner, who is identified by a public key. The response is
+    /// [`RelayResponse::Done`].
     Release(ReleaseDevice),
     /// Changes which senders a device accepts. The response is [`RelayResponse::Done`], sent once
     /// all nodes that cache the device's API keys are up to date.
     Contacts(UpdateContacts),
-    /// Sent by a leader to make a node discard a device's cached key records. The response is
-    /// [`RelayResponse::Revoked`].
+    /// Sent by a leader to make a node remove a device's API keys from its cache, so that the node
+    /// fetches them again. The response is [`RelayResponse::Revoked`].
     #[serde(rename = "RereadKeys")]
     RefreshKeys {
         /// Key of the device's mailbox.
@@ -186,7 +190,7 @@ pub(crate) enum RelayRequest {
     /// Deletes a batch of a sender's pending messages. The response is [`RelayResponse::Purged`].
     #[serde(rename = "DropFrom")]
     PurgeSender {
-        /// The shard to delete messages from.
+        /// The shard from which the sender's pending messages are deleted.
         shard: ShardId,
         /// The device whose sent messages are deleted.
         sender: DeviceId,
@@ -197,7 +201,8 @@ pub(crate) enum RelayRequest {
     Devices {
         /// The mailbox key at which the listing starts.
         from: MailboxKey,
-        /// Whether to return only the device that owns the mailbox `from`.
+        /// If `true`, the request looks up only the device whose mailbox key is `from`, instead of
+        /// listing devices.
         is_single: bool,
     },
     /// Reads a device's accept policy and the state of one contact. The response is
@@ -208,24 +213,25 @@ pub(crate) enum RelayRequest {
         /// Keyed hash of the device id of the contact to look up.
         contact: u64,
     },
-    /// Sets or redeems a recovery code. The response is [`RelayResponse::Done`], sent once no node
-    /// accepts the API keys that the recovery revoked.
+    /// Sets a device's recovery code, or uses such a code to recover the device. A recovery revokes
+    /// the device's old API keys. The response is [`RelayResponse::Done`], sent once no node
+    /// accepts those keys.
     Recovery(Box<RecoveryCommand>),
-    /// Adds or removes one device's side of a link between devices. The response is
-    /// [`RelayResponse::Done`].
+    /// Adds or removes a link between two devices of one user. The request changes the record of
+    /// only one of the two devices. The response is [`RelayResponse::Done`].
     Link(Box<LinkCommand>),
     /// Lists a device's links to other devices. The response is [`RelayResponse::Links`].
     Links {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Checks whether a recipient's quota allows data that is stored outside its mailbox, such as a
-    /// file. The response is [`RelayResponse::QuotaAvailable`], or [`RelayResponse::Done`] with the
-    /// reason for rejection.
+    /// Checks whether a recipient's quota has room for data that is stored outside the mailbox,
+    /// such as a file. If it has, the response is [`RelayResponse::QuotaAvailable`]. Otherwise the
+    /// response is [`RelayResponse::Done`] with the reason for the rejection.
     #[serde(rename = "Deposit")]
     CheckQuota(Box<QuotaQuery>),
-    /// Reads the totals of pending messages from the given senders. The response is
-    /// [`RelayResponse::SenderUsage`].
+    /// Reads the number and total size of each given sender's pending messages in a shard. The
+    /// response is [`RelayResponse::SenderUsage`].
     #[serde(rename = "Stored")]
     SenderUsage {
         /// The shard whose usage is read.
@@ -233,8 +239,8 @@ pub(crate) enum RelayRequest {
         /// Hashes of the senders' device ids.
         senders: Vec<u64>,
     },
-    /// Marks messages as retained, on behalf of a connection that has closed. A retained message
-    /// stays in the mailbox for a while but is not pushed again.
+    /// Marks messages as *retained*: they stay in the mailbox for a while but are not pushed again.
+    /// A node sends this request after the connection that received the messages has closed.
     ///
     /// The response is [`RelayResponse::Done`]. Requires the feature `RetainedMessages`.
     Retain {
@@ -264,11 +270,12 @@ pub(crate) struct MessageStatusRequest {
 /// A node's request to update its entity watches on a shard and poll for changes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WatchRequest {
-    /// A random id for the lease under which the leader keeps this node's entity watches. The node
-    /// chooses a new id each time it registers all of its watches again.
+    /// A random id for this node's set of entity watches, which the leader keeps only while the
+    /// node continues to poll. The node chooses a new id each time it registers all of its watches
+    /// again.
     pub(crate) lease: u64,
-    /// Whether this is the node's first request with this lease id. The leader creates a lease for
-    /// entity watches only on such a request.
+    /// Whether this is the node's first request with this value of `lease`. The leader rejects an
+    /// unknown `lease` unless this flag is set.
     pub(crate) is_first: bool,
     /// Sequence number of the last entity change that the requesting node has received from the
     /// leader.
@@ -334,8 +341,8 @@ pub(crate) enum SubscribeResult {
     /// The leader cannot accept the subscription now, for example because it is at capacity.
     #[serde(rename = "Refused")]
     Rejected,
-    /// The connection is subscribed, and its device accepts messages only from devices that it has
-    /// written to.
+    /// The connection is subscribed. Its device accepts messages only from devices to which it has
+    /// sent a message, so the node must record each recipient as a contact.
     #[serde(rename = "SubscribedNoting")]
     SubscribedAutoApproving,
 }
@@ -381,7 +388,7 @@ pub(crate) enum RelayResponse {
     /// The API keys are revoked. If a shard's leader sends this response, no node accepts the keys
     /// any more. If a node that cached the keys sends it, that node no longer accepts them.
     Revoked,
-    /// The nodes that hold the device's connections.
+    /// The nodes to which the device is connected.
     Nodes(Vec<NodeId>),
     /// The response to [`RelayRequest::Subscribe`].
     Subscribed {
@@ -396,10 +403,11 @@ pub(crate) enum RelayResponse {
     Updated(Vec<UpdateResult>),
     /// The lease on the requesting node's subscriptions and cached API keys was extended by 1 s.
     Renewed {
-        /// Shards that the responding node no longer leads in the term given in the request.
+        /// The shards that the renewed lease no longer covers, because the responding node's
+        /// leadership term for them has ended.
         lost_shards: Vec<ShardId>,
-        /// Sessions that have not received all deliveries that the leader sent them. Each pair is a
-        /// session id and the number of the last delivery that should have arrived.
+        /// The sessions that have missed a delivery (batch of messages) from the leader. Each pair
+        /// is a session id and the number of the last delivery that should have arrived.
         lagging: Vec<(u64, u64)>,
     },
     /// The leader does not recognize the lease id in the request. All mailbox subscriptions, cached
@@ -464,13 +472,14 @@ pub(crate) struct KeyRecord {
     /// Keyed BLAKE3 hash of the API key.
     #[serde(with = "serde_bytes")]
     pub(crate) hash: [u8; 32],
-    /// Device attributes that apply when the device sends. `None` if the leader does not support
-    /// sender controls.
+    /// The device's attributes that affect the messages it sends. `None` until the cluster enables
+    /// the feature `SenderControls`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<SenderRecord>,
 }
 
-/// The attributes of a device that affect the messages it sends. Part of a [`KeyRecord`].
+/// A device's attributes that affect how its outgoing messages are handled. Part of a
+/// [`KeyRecord`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SenderRecord {
     /// The device's registration time, in milliseconds since the Unix epoch.
@@ -491,7 +500,8 @@ impl std::fmt::Debug for KeyRecord {
 pub(crate) enum RelayNotice {
     /// A delivery from a mailbox actor to a connection.
     Deliver(Deliver),
-    /// The leader ended these subscriptions, and their sessions must resubscribe.
+    /// The shard's leader has ended these mailbox subscriptions. The affected sessions must
+    /// subscribe again.
     #[serde(rename = "Gone")]
     Unsubscribed {
         /// Session id and generation of each ended subscription.
@@ -521,8 +531,8 @@ pub(crate) enum RelayNotice {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Informs the shard's leader that a client connection has closed, although the leader still
-    /// has a mailbox subscription for it.
+    /// Informs the shard's leader that a client connection no longer exists, so that the leader
+    /// removes the connection's mailbox subscription.
     Orphaned {
         /// Id of the session that no longer exists.
         session_id: u64,

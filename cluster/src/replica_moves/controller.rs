@@ -28,14 +28,15 @@ use crate::{
 
 /// Interval at which the placement controller plans replica moves, while no move is in progress.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between planning runs while replicas are moving, which bounds the gap between two
-/// moves. Planning for 4,096 groups takes about 20 ms.
+/// Interval at which the placement controller plans replica moves while other moves are in
+/// progress. It is the longest pause between two moves. Planning for 4,096 groups takes about 20
+/// ms.
 const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for which the set of nodes must be stable before balancing starts. Several restarts or
-/// joins in a row then count as one change.
+/// Time for which no node may change its status before replicas are moved to balance the load.
+/// Several restarts or joins in a row then cause only one round of balancing.
 const STABILIZATION_DELAY: Duration = Duration::from_secs(10);
-/// Timeout for committing a placement target. After a timeout the outcome is unknown, and the next
-/// tick plans again.
+/// Timeout for committing a group's new list of replica nodes to the metadata group. After a
+/// timeout, the controller plans again on its next run.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Messages for the controller actor.
@@ -62,8 +63,8 @@ pub(crate) struct ControllerState {
 /// The state that the placement controller keeps only while this node leads the metadata group.
 struct LeaderState {
     term: u64,
-    /// For each node, its status for replica placement and whether it is live. This list last
-    /// changed at `stable_since`.
+    /// The status of each node for replica placement, and whether the node is live. `stable_since`
+    /// is the time at which this list last changed.
     node_statuses: Vec<(NodeId, PlacementStatus, bool)>,
     stable_since: Instant,
     /// The groups whose replicas were moving between nodes when the controller last ran.
@@ -71,8 +72,9 @@ struct LeaderState {
     completed: u32,
     /// Whether an operator has requested that replicas are rebalanced across the nodes immediately.
     rebalance_requested: bool,
-    /// Set when the planner last found no replica to move. Holds the topology version at that time,
-    /// and whether moves for load balancing were allowed.
+    /// Lets the controller skip planning while nothing has changed. Set when the planner finds no
+    /// replica to move. Holds the topology version at that time, and whether moves for load
+    /// balancing were allowed.
     idle_at: Option<(u64, bool)>,
 }
 
@@ -208,7 +210,11 @@ impl LeaderState {
             };
             let (lost, leaving) =
                 (nodes_with(PlacementStatus::Lost), nodes_with(PlacementStatus::Leaving));
-            tracing::info!(?lost, ?leaving, "placement status of nodes changed");
+            tracing::info!(
+                ?lost,
+                ?leaving,
+                "the status of some nodes changed, replica placement will be checked again"
+            );
             ::metrics::gauge!(metrics::NODES_LOST).set(lost.len() as f64);
             self.node_statuses = node_statuses;
             self.stable_since = now;
@@ -245,7 +251,8 @@ impl LeaderState {
     }
 }
 
-/// Returns the next placement steps and the number of remaining moves, including those steps.
+/// Plans which replicas to move next. Returns the planned steps, and the total number of moves that
+/// remain, including those steps.
 async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementStep>, usize) {
     spawn_blocking(move || {
         let steps = placement::plan(&view, limits);
@@ -254,8 +261,8 @@ async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementS
     .await
 }
 
-/// Leaves out the steps that would leave a group without a healthy majority. The planner proposes
-/// them again on a later tick.
+/// Returns the planned replica moves that are safe to start now. A move is unsafe if it would leave
+/// its group without a healthy majority. The planner proposes such a move again later.
 async fn safe_steps(
     voter_check: &VoterCheck,
     topology: &Topology,
@@ -271,7 +278,8 @@ async fn safe_steps(
     steps.into_iter().zip(results).filter_map(|(step, is_safe)| is_safe.then_some(step)).collect()
 }
 
-/// Proposes the planned targets while this node holds the leader lease. Returns the number of moves
+/// Starts the planned replica moves, by proposing each group's new replica nodes to the metadata
+/// group. Stops early if this node loses the metadata leader's lease. Returns the number of moves
 /// started.
 async fn propose_steps(
     process: &Process,
@@ -309,7 +317,7 @@ async fn propose_steps(
                 tracing::info!(
                     group = step.group.0,
                     changes,
-                    "placement changed concurrently, discarding planned target"
+                    "replica placement changed concurrently, discarding the planned replica move"
                 );
                 break;
             }
@@ -320,8 +328,8 @@ async fn propose_steps(
                     "metadata group rejected placement target"
                 );
             }
-            // The proposal failed or its outcome is unknown. The next tick plans from the actual
-            // state.
+            // The proposal failed or its outcome is unknown, so stop here. The controller's next
+            // run plans again from the current metadata.
             Ok(_) | Err(_) => break,
         }
     }
@@ -335,7 +343,8 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    /// Returns a view of two groups, of which those in `unsettled` are moving.
+    /// Returns the planner's view of a cluster with two groups. The groups listed in `unsettled`
+    /// have a replica move in progress.
     fn view(status: PlacementStatus, unsettled: &[u32]) -> ClusterView {
         let node = |id: NodeId| NodeView { id, zone: String::new(), status, is_live: true };
         let group = |group: u32| GroupView {

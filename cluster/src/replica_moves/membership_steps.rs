@@ -1,4 +1,5 @@
-//! Computes the next Raft membership change that moves a group toward its placement target.
+//! Computes the next Raft membership change that moves a group's replicas to the nodes that the
+//! metadata assigns to the group.
 //!
 //! Each step depends only on the current state, so a new leader can continue a move at any point.
 //! This module performs no I/O.
@@ -28,7 +29,7 @@ pub(crate) struct ObservedMembership {
     pub(crate) last_index: u64,
 }
 
-/// The next action that a leader takes to reach its group's placement target.
+/// The next action that a leader takes to move its group's replicas to their assigned nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReconcileStep {
     /// Do nothing, because the group is at its target or a change is in progress.
@@ -70,8 +71,8 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     let members = || voters.union(&observed.learners).copied();
     let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
     if !observed.is_committed || members().any(is_newer) {
-        // Wait until the membership is committed. Also wait if a member was created by a newer
-        // placement version than `desired`, because this node's metadata is then out of date.
+        // Start no new change until the current membership is committed. Also wait if a member is
+        // newer than the placement in `desired`, because this node's metadata is then out of date.
         return ReconcileStep::Wait;
     }
     let (target, learners) = (raft_ids(&desired.target), raft_ids(&desired.learners));
@@ -103,8 +104,9 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     if incoming.iter().all(|id| observed.is_caught_up(*id)) {
         return ReconcileStep::ChangeVoters(target);
     }
-    // Some new replicas are still catching up. A re-seeded replica that has caught up need not wait
-    // for them, and replaces the old voter on its own node now.
+    // Some new replicas are still catching up, so the full change of voters must wait. A re-seeded
+    // replica that has caught up can be promoted now, because it only replaces the old voter on the
+    // same node.
     let mut next_voters = voters.clone();
     for id in incoming.iter().filter(|id| observed.is_caught_up(**id)) {
         if let Some(previous) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {

@@ -1,6 +1,7 @@
-//! Changes the Raft membership of locally led groups to match their placement targets.
+//! Changes the Raft membership of each group that this node leads, until the group's replicas are
+//! on the nodes that the metadata assigns to it.
 //!
-//! Each tick decides from the Raft state and the metadata alone, so a new leader can continue an
+//! Each decision depends only on the Raft state and the metadata, so a new leader can continue an
 //! unfinished move.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -42,7 +43,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Messages for the reconciler actor.
 pub(crate) enum ReconcilerMessage {
-    /// Reconciles all groups that this node leads.
+    /// Starts the next Raft membership change in each group that this node leads, if the group
+    /// needs one.
     Tick,
 }
 
@@ -123,9 +125,9 @@ impl ReconcilerState {
             }
             let Some(desired) = topology.placement_of(group.id) else { continue };
             let step = membership_steps::next_step(desired, &observe_membership(&group));
-            // Limit the number of shards whose new replicas catch up at the same time, counting
-            // those that have already started. Groups are visited in a fixed order, so the earlier
-            // groups go first.
+            // Limit the number of shards that copy data to new replicas at the same time. Copies
+            // that have already started count toward the limit. Groups are visited in a fixed
+            // order, so the same groups keep their priority.
             let is_catching_up =
                 matches!(step, ReconcileStep::CatchUp | ReconcileStep::AddLearners(_));
             if is_catching_up && group.id != METADATA_GROUP {
@@ -157,8 +159,8 @@ impl ReconcilerState {
                 group = group.0,
                 node = node.0,
                 ?result,
-                "replica lost acknowledged entries, requested re-seed; check the disk of that \
-                 node"
+                "replica lost acknowledged entries from its Raft log, requested re-seed; check \
+                 the disk of the replica's node"
             );
             if result != ProposeResult::Applied(MetadataOutcome::Done) {
                 tokio::time::sleep(CHANGE_TIMEOUT).await;
@@ -213,11 +215,11 @@ impl StepExecutor {
         })
     }
 
-    /// Carries out one step of a membership change. Returns `true` if the next step can be planned
-    /// immediately.
+    /// Carries out one step of a Raft membership change. Returns `true` if the next step can be
+    /// planned immediately.
     ///
-    /// Returns `false` after a failure. Also returns `false` after `ReportSettled`, because the
-    /// local metadata replica shows its effect only after a delay.
+    /// Returns `false` after a failure. Also returns `false` after the step `ReportSettled`,
+    /// because the local copy of the metadata needs some time to show that report.
     async fn execute_step(
         &self,
         group: &Arc<RaftGroup>,

@@ -23,7 +23,8 @@ use crate::{
 
 /// A request to start, stop or re-seed replicas on this node. `NodeActor` handles these requests.
 pub(crate) enum ReplicaRequest {
-    /// Reconciles the local replicas with the metadata.
+    /// Starts or deletes local replicas, so that this node runs the replicas that the metadata
+    /// assigns to it.
     Tick,
     /// Opens the metadata replica that is stored on disk and replies with the result. The number is
     /// the replica's incarnation (generation).
@@ -43,7 +44,8 @@ pub(crate) enum ReplicaRequest {
     Quarantine(GroupId, u32, QuarantineReason),
 }
 
-/// The reason why a replica with intact files must be re-seeded.
+/// The reason why a replica must be discarded and copied again from the leader (re-seeded),
+/// although its files are not corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QuarantineReason {
     /// The disk was rolled back to an older state, so the replica has lost some of its Raft votes
@@ -121,7 +123,7 @@ impl Replicas {
     /// Sends a request to the node actor.
     pub(crate) fn request(&self, request: ReplicaRequest) {
         if let Some(actor) = self.node_actor.get() {
-            // The send fails only if the node is shutting down.
+            // Ignore a send error, which occurs only while the node is shutting down.
             let _ = actor.cast(request);
         }
     }

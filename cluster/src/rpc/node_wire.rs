@@ -104,8 +104,8 @@ pub(crate) struct Heartbeat {
 pub(crate) struct HeartbeatInfo {
     /// Random id of the node's current process.
     pub(crate) boot_id: u64,
-    /// The uptime of the node's process in milliseconds. Peers use it to set the expiry of the
-    /// tickets with which redirected clients reconnect to this node.
+    /// The uptime of the node's process in milliseconds. When a peer redirects a client to this
+    /// node, the peer uses this uptime to set the expiry of the client's resume ticket.
     pub(crate) uptime_ms: u64,
     /// The node's readiness to serve clients and lead groups.
     pub(crate) status: PeerStatus,
@@ -141,7 +141,8 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     service_tag::encode_into(service_tag::buffer(service_tag::NODE, 64), VERSION, message)
 }
 
-/// Decodes the bytes after the service tag. Returns `None` if this build does not recognize them.
+/// Decodes a message between nodes, starting at its version byte. Returns `None` for an unknown
+/// version or a malformed message.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let (version, message) = body.split_first()?;
     (*version == VERSION).then(|| rmp_serde::from_slice(message).ok())?

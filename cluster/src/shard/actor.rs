@@ -59,14 +59,15 @@ const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
 /// Messages for a shard actor.
 pub(crate) enum ShardMessage {
-    /// New commands are waiting in the inbox.
+    /// New commands are waiting in the shard actor's inbox.
     Wake,
     /// The entry in flight has completed.
     EntryCompleted,
     /// The response to the entry in flight does not match its commands.
     EntryMismatched,
-    /// The wait for more commands to join the next Raft entry has ended. The number is how many
-    /// entries had been proposed when the wait began, which reveals an outdated timer.
+    /// The shard has finished waiting for more commands for the next Raft entry. The number is the
+    /// count of proposed entries when the wait began. If that count has changed, this message is
+    /// outdated.
     DelayElapsed(BatchDelay, u64),
     /// Checks for expired data and clock jumps.
     Tick,
@@ -90,7 +91,8 @@ pub(crate) enum BatchDelay {
     /// All queued commands are message acknowledgments. They wait for other commands, so that they
     /// do not need a Raft entry of their own.
     AckLinger,
-    /// The queued commands wait until there are as many as the next Raft entry is expected to hold.
+    /// The shard waits for more commands, because it expects a larger batch for the next Raft
+    /// entry.
     FillBatch,
 }
 
@@ -107,8 +109,8 @@ pub(crate) struct ShardState {
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
     queue: VecDeque<PendingCommand>,
-    /// The number of queued commands that are not message acknowledgments. Only acknowledgments may
-    /// be delayed by `ACK_LINGER`.
+    /// The number of queued commands other than message acknowledgments. While this is 0, the queue
+    /// may be delayed by `ACK_LINGER`.
     urgent: usize,
     proposal: ProposalState,
     batch_policy: BatchPolicy,
@@ -156,7 +158,11 @@ impl Actor for ShardActor {
                 state.maybe_propose(&myself);
             }
             ShardMessage::EntryMismatched => {
-                return Err("the response to a Raft entry does not match its commands".into());
+                return Err(
+                    "the response to a Raft entry does not contain one outcome for each of the \
+                     entry's commands"
+                        .into(),
+                );
             }
             ShardMessage::DelayElapsed(delay, entries) => {
                 if state.proposal == ProposalState::Delayed(delay)
@@ -188,8 +194,8 @@ impl ShardState {
         self.queue.push_back(pending);
     }
 
-    /// Proposes the queued commands, or delays them to fill the batch. Does nothing while an entry
-    /// is in flight.
+    /// Proposes the queued commands as a Raft entry, or starts a short wait for more commands. Does
+    /// nothing while the previous entry is still being replicated.
     fn maybe_propose(&mut self, myself: &ActorRef<ShardMessage>) {
         if self.queue.is_empty() || self.proposal == ProposalState::InFlight {
             return;
@@ -205,8 +211,8 @@ impl ShardState {
         }
     }
 
-    /// Delays the next proposal by `duration`. The timer is ignored if another delay or a proposal
-    /// supersedes it.
+    /// Starts a timer that proposes the queued commands after `duration`. The timer has no effect
+    /// if the commands are proposed earlier, or if a different kind of delay replaces it.
     fn delay(&mut self, delay: BatchDelay, duration: Duration, myself: &ActorRef<ShardMessage>) {
         self.proposal = ProposalState::Delayed(delay);
         let entries = self.batch_policy.proposed_entries();
@@ -234,7 +240,11 @@ impl ShardState {
         let (time_ms, clock) = self.time.next_entry_time();
         if let Some(clock) = clock {
             if clock.action.is_some() {
-                tracing::warn!(shard = self.shard.0, "clock jump has lasted a day, confirming it");
+                tracing::warn!(
+                    shard = self.shard.0,
+                    "clock jump has lasted a day, confirming it and accepting the new wall \
+                     clock time"
+                );
             }
             // Put the command that records the wall clock jump first in the batch, so that the
             // other commands count as written after the jump.
@@ -247,13 +257,13 @@ impl ShardState {
         let (group, myself) = (Arc::clone(&self.group), myself.clone());
         tokio::spawn(async move {
             let message = respond_all(responders, group.propose(data).await);
-            // The send fails only if the actor has stopped.
+            // Ignore a send error, which occurs only if the shard actor has stopped.
             let _ = myself.cast(message);
         });
     }
 
-    /// Removes the commands for the next entry from the queue, and rejects those past their
-    /// deadline.
+    /// Takes the commands for the next Raft entry from the queue. A command whose deadline has
+    /// passed is rejected instead.
     fn take_batch(&mut self) -> (Vec<Command>, Vec<Responder>) {
         let now = Instant::now();
         let mut commands = Vec::with_capacity(self.queue.len().min(MAX_ENTRY_COMMANDS));
@@ -288,7 +298,7 @@ impl ShardState {
         let due = match self.group.state.next_expiry() {
             Ok(due) => due,
             Err(error) => {
-                tracing::error!(shard = self.shard.0, %error, "failed to read the next expiry time");
+                tracing::error!(shard = self.shard.0, %error, "failed to read the next expiry time of the shard's data");
                 return;
             }
         };
@@ -407,9 +417,8 @@ impl ShardBackend for RaftShard {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         };
-        // If the command references a blob, hold `blob_guard` until the command is queued. A change
-        // of voters, which pauses such commands, then cannot start before this command is in the
-        // queue.
+        // A command that references a blob must not overlap with a change of voters. Hold
+        // `blob_guard` until the command is queued, so that such a change cannot start in between.
         let blob_guard = command.references_blob().then(|| self.group.blob_permit());
         if matches!(blob_guard, Some(None)) {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
@@ -426,7 +435,7 @@ impl ShardBackend for RaftShard {
         let (reply, outcome) = oneshot::channel();
         self.inbox.push(PendingCommand { command, deadline, reply, permit }, || {
             if self.actor.cast(ShardMessage::Wake).is_err() {
-                // The actor has stopped. Dropping the commands makes their callers return
+                // The shard actor has stopped, so drop the queued commands. Their callers then get
                 // `ProposeError::Unknown`.
                 drop(self.inbox.take());
             }

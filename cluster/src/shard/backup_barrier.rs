@@ -55,7 +55,10 @@ mod tests {
         barrier.acquire(fence, now);
         assert!(barrier.is_held(fence, now) && !barrier.is_held(next_term, now));
         assert!(barrier.release(fence, now) && !barrier.is_held(fence, now));
-        assert!(!barrier.release(fence, now), "the barrier should already be released");
+        assert!(
+            !barrier.release(fence, now),
+            "a second release should report that the pause is no longer in effect"
+        );
         barrier.acquire(fence, now);
         assert!(!barrier.release(next_term, now));
         barrier.acquire(fence, now);

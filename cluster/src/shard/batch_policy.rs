@@ -17,8 +17,8 @@ const MIN_LINGER: Duration = Duration::from_millis(1);
 /// Maximum time to wait for a batch to fill. It equals the 5 ms for which nodes batch
 /// acknowledgments.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// A batch is proposed without further waiting once at most 1/16 of the expected number of commands
-/// has not arrived yet.
+/// Lets a shard propose a batch that is almost full. The shard stops waiting once it has 15/16 of
+/// the expected number of commands.
 const STRAGGLER_DIVISOR: usize = 16;
 
 /// Estimates the size of a shard's next batch and the time to wait for it.
@@ -66,13 +66,15 @@ impl BatchPolicy {
 
     /// Returns how long to wait for more commands before proposing a batch.
     ///
-    /// The wait is based on the latency of the last Raft entry. The responses to clients and their
-    /// next requests pass through the same queues as that entry, so they take a similar time.
+    /// The wait is based on the latency of the last Raft entry. That latency approximates the time
+    /// that clients need to receive their responses and send new requests, because both pass
+    /// through the same queues.
     pub(crate) fn linger(&self) -> Duration {
         self.latency.clamp(MIN_LINGER, MAX_LINGER)
     }
 
-    /// Returns the number of proposed entries, which callers use to detect outdated timers.
+    /// Returns the number of Raft entries proposed so far. A batching timer is outdated if this
+    /// number has changed since the timer started.
     pub(crate) fn proposed_entries(&self) -> u64 {
         self.proposed_entries
     }

@@ -23,7 +23,8 @@ pub struct Fence {
     pub term: u64,
 }
 
-/// Operations of a shard replica. Production uses Raft, and tests use a bare state machine.
+/// The operations behind a `ShardHandle`. The production implementation uses Raft, and tests use a
+/// state machine without Raft.
 pub trait ShardBackend: Send + Sync + 'static {
     /// Returns the shard's id.
     fn id(&self) -> ShardId;
@@ -56,7 +57,8 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn applied_index(&self) -> u64;
     /// Returns the reason why a message was recently removed from its mailbox.
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
-    /// Returns the storage used by the heaviest senders and by new devices.
+    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
+    /// stored data, and newly registered devices.
     fn usage(&self) -> ShardUsage;
     /// Returns the storage that each sender's messages use in this shard. `senders` holds the
     /// hashes of the sender ids.
@@ -151,14 +153,16 @@ impl ShardHandle {
         self.0.applied_index()
     }
 
-    /// Returns the reason why a message was removed, if that happened within the deduplication
-    /// window. The arguments are the fingerprints of the message id and the sender.
+    /// Returns the reason why a message was removed from its mailbox. The shard remembers the
+    /// reason only for as long as it detects duplicates of the message. `fingerprint` and `sender`
+    /// are the keyed hashes of the message id and of the sender.
     pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         self.0.removal_reason(fingerprint, sender)
     }
 
-    /// Returns the storage used by the heaviest senders and by new devices. This scans thousands of
-    /// senders, so avoid it on hot paths.
+    /// Returns how much of the shard's storage is used by two kinds of senders: those with the most
+    /// stored data, and newly registered devices. This scans thousands of senders, so avoid it on
+    /// hot paths.
     pub fn usage(&self) -> ShardUsage {
         self.0.usage()
     }

@@ -66,7 +66,8 @@ pub(crate) struct ShardInbox {
 }
 
 impl ShardInbox {
-    /// Queues a command, and calls `wake` unless the actor has already been woken.
+    /// Queues a command for the shard actor. Calls `wake` if this is the first command since the
+    /// actor last emptied the queue.
     pub(crate) fn push(&self, pending: PendingCommand, wake: impl FnOnce()) {
         let was_awake = {
             let mut state = self.state.lock();

@@ -58,7 +58,8 @@ impl WallClocks {
         Self { local_ms: process.env.clock.wall_ms(), peers_ms: peers_ms.collect(), nodes }
     }
 
-    /// Returns the time that a majority of all nodes agrees on.
+    /// Returns the wall clock time on which a majority of all nodes agrees, or `None` if there is
+    /// no such majority.
     pub(crate) fn majority_ms(&self) -> Option<u64> {
         self.readings().agreed_wall_ms()
     }
@@ -124,8 +125,9 @@ impl ShardTime {
         (time_ms, command.filter(|_| self.membership.is_feature_enabled(Feature::ClockJumps)))
     }
 
-    /// Raises or clears the alarm for a large difference between the wall clock and the shard's
-    /// date. Only the shard's leader raises this alarm.
+    /// Raises or clears the alarm for a jump of the wall clock. The alarm is active while the wall
+    /// clock is far from the date that the shard uses to expire data. Only the shard's leader
+    /// raises this alarm.
     pub(crate) fn update_alarm(&self) {
         if self.group.current_leadership().role != Role::Leader {
             return self.clear_alarm();
@@ -157,8 +159,9 @@ impl ShardTime {
             *term = TermClock { number: leadership.term, clock, is_initialized: false };
         }
         term.clock.propose(ClockReadings { monotonic_ms, offset_ms, ..clocks.readings() });
-        // The leader's clock must not be behind the last applied entry. Entries of earlier terms
-        // may have been applied after the clock for this term was created.
+        // Advance the leader's clock to at least the timestamp of the last applied entry. This is
+        // needed because entries of earlier terms may be applied after the clock for this term was
+        // created.
         term.clock.advance_to(applied_ms);
         if leadership.role == Role::Leader
             && !std::mem::replace(&mut term.is_initialized, true)
@@ -170,12 +173,13 @@ impl ShardTime {
         term.clock.time_ms()
     }
 
-    /// Returns `true` if the shard's clock may be behind `wall_ms` only because the shard was idle
-    /// under a leader of release 0.2.
+    /// Returns `true` if it is safe to advance the shard's clock to `wall_ms` during an upgrade
+    /// from Heliograph 0.2.
     ///
-    /// Such leaders write no entries to an idle shard, so during an upgrade the shard's clock can
-    /// be days behind. They do expire data on time. If no data expires before `wall_ms`, it is
-    /// therefore safe to advance the clock to `wall_ms`.
+    /// A leader that runs 0.2 writes no entries to an idle shard, so the shard's clock can be days
+    /// behind. Such a leader does write an entry whenever data must expire. If no data expires
+    /// before `wall_ms`, idle time explains the difference, and advancing the clock deletes
+    /// nothing.
     fn may_have_idled_until(&self, wall_ms: u64) -> bool {
         let is_upgrading = self.membership.topology().is_some_and(|topology| {
             !features::is_bootstrapping(&topology) && !topology.has_feature(Feature::ClockJumps)
@@ -204,8 +208,8 @@ fn describe_jump(skew_ms: i64, is_adjustable: bool) -> String {
         (true, ClockAction::Reset) => "",
     };
     format!(
-        "The wall clock is about {size} {direction} the cluster's date. Expiry has not followed \
-         it. If the wall clock is wrong, correct it. If it is right, run \
+        "The wall clock is about {size} {direction} the cluster's date. Data still expires by \
+         the cluster's date. If the wall clock is wrong, correct it. If it is right, run \
          `heliograph cluster clock {}`.{hint}",
         action.name()
     )

@@ -17,7 +17,8 @@ use crate::{
     relay::wire::{self, RelayRequest},
 };
 
-/// Number of commands per batch, as produced by 128 requests in flight.
+/// Number of commands per test batch. A shard builds batches of this size when 128 requests are in
+/// flight.
 const BATCH_SIZE: usize = 128;
 
 /// Asserts that `work` performs at most `max` allocations.
@@ -80,7 +81,8 @@ fn batch_codec_stays_within_allocation_budget() {
 fn batch_apply_stays_within_allocation_budget() {
     let mut rows = MemoryRows::default();
     let mut machine = ShardStateMachine::load(&rows, ShardConfig::default()).unwrap();
-    // Warm up until the internal tables have reached their steady size.
+    // Apply 20 batches before measuring, so that the state machine's internal tables have stopped
+    // growing.
     for round in 0..20 {
         let applied = machine.apply(&mut rows, &batch(round * BATCH_SIZE as u64)).unwrap();
         machine.apply(&mut rows, &ack_batch(&applied.effects)).unwrap();

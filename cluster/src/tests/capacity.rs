@@ -66,7 +66,8 @@ fn stored_bytes(rows: &MemoryRows) -> usize {
 
 #[test]
 fn topology_size_matches_capacity_model() {
-    // Each tuple holds the node count, the shard count and the maximum stored bytes.
+    // Each test case holds a number of nodes, a number of shards, and the maximum size in bytes of
+    // the stored metadata.
     let sizes = [
         (3, 16, 1_000),
         (10, 64, 3_500),
@@ -80,7 +81,8 @@ fn topology_size_matches_capacity_model() {
         let bootstrap = MetadataCommand::Bootstrap(Box::new(build_topology(count, shards)));
         assert_eq!(machine.apply(&mut rows, bootstrap), MetadataOutcome::Done);
         let bytes = stored_bytes(&rows);
-        // A placement change is a small log entry, but every node rewrites the whole topology.
+        // Measure the log entry for moving one shard's replicas. The entry is small, although every
+        // node rewrites the whole topology when applying it.
         let topology = machine.topology().unwrap();
         let target: Vec<_> = topology.shards[0].target_nodes();
         let expected_version = topology.shards[0].version;
@@ -148,8 +150,8 @@ fn connected_detectors(count: u16, now: Instant) -> BTreeMap<NodeId, FailureDete
     detectors
 }
 
-/// The effects of a simulated node failure. In each affected group, the first live voter in the
-/// target campaigns.
+/// The effects of a simulated node failure. The simulation assumes that the first live voter of
+/// each affected group starts the election.
 struct FailoverStats {
     leaderless: usize,
     without_quorum: usize,
@@ -271,7 +273,8 @@ fn failover_of_100_node_cluster_matches_capacity_model() {
             stats.mean_elections,
             stats.heartbeats,
         );
-        // Leaders are spread evenly, so failover elections should be spread evenly too.
+        // Check that the failure and the resulting elections are spread evenly over the nodes, as
+        // the leaders are.
         let share = 4096.0 / 100.0 * dead.len() as f64;
         assert!((stats.leaderless as f64 - share).abs() <= 0.05 * share + 1.0, "{label}");
         assert!(stats.max_elections as f64 <= 4.0 * stats.mean_elections + 10.0, "{label}");

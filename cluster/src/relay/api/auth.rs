@@ -32,7 +32,8 @@ use crate::{
 /// have 64 random bits, so even one collision is very unlikely.
 const MAX_KEY_ID_ATTEMPTS: usize = 3;
 
-/// Number of attempts to look up an API key when concurrent revocations invalidate the result.
+/// Maximum number of attempts to look up an API key. A lookup is repeated if a key was revoked
+/// while the lookup was running.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
 /// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster's
@@ -53,7 +54,8 @@ pub(crate) struct AuthApi {
     pub(crate) process: Arc<Process>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) tickets: TicketVerifier,
-    /// The id under which this node holds its leases.
+    /// Random id of this process. Shard leaders use it to tell this process's leases from those of
+    /// an earlier process on the same node.
     pub(crate) boot_id: u64,
 }
 
@@ -141,8 +143,8 @@ impl AuthApi {
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
         self.issue_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
-            // Here, `DeviceTaken` means that the API key to be replaced was revoked after the
-            // client authenticated with it.
+            // For a key rotation, `DeviceTaken` means that the old API key was revoked after the
+            // client authenticated with it. Report that as an authentication failure.
             RelayError::DeviceTaken => RelayError::Unauthenticated,
             error => error,
         })
@@ -295,10 +297,11 @@ impl AuthApi {
         }
     }
 
-    /// Returns the URL of another serving node and a resume ticket for that node.
+    /// Returns the URL of another node to which a client can reconnect, and a single-use ticket
+    /// that authenticates the client there.
     ///
-    /// A ticket is valid on only one node. Returns `None` if the target has no URL or shares this
-    /// node's URL, as it does behind a load balancer.
+    /// Returns `None` if the chosen node has no URL of its own, for example behind a load balancer.
+    /// The ticket is valid on only one node, so the client must be able to reach exactly that node.
     pub(super) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
         let topology = self.router.topology().ok()?;
         let target = self.membership.peer_table.next_redirect_target(Instant::now())?;
@@ -324,10 +327,10 @@ impl AuthApi {
         let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
-        // A resume ticket contains neither the device's registration time nor its accept policy.
-        // The limits for new devices therefore do not apply until the device reconnects. Its
-        // recipients are approved as contacts automatically, until the mailbox subscription reports
-        // the actual policy.
+        // A resume ticket contains neither the device's registration time nor its accept policy, so
+        // use defaults for both. The limits for new devices do not apply until the device
+        // reconnects. The recipients of its messages are approved as contacts until the mailbox
+        // subscription reports the real policy.
         let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
         Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
     }

@@ -22,8 +22,8 @@ pub(crate) struct DeviceAdminApi {
 }
 
 impl DeviceAdminApi {
-    /// Returns the next page of registered devices. The listing visits the shards in the order of
-    /// their hash slots.
+    /// Returns the next page of registered devices. Devices are listed shard by shard, in the order
+    /// of the hash slots that the shards own.
     pub(super) async fn list_devices(
         &self,
         DeviceCursor(from): DeviceCursor,

@@ -163,8 +163,8 @@ impl MessagingApi {
         }
     }
 
-    /// Loads the blob contents of messages, omitting messages that have since been removed from the
-    /// mailbox.
+    /// Fetches the content of each message that is stored as a blob. Leaves out a message if it has
+    /// been removed from the mailbox in the meantime.
     async fn load_contents(
         &self,
         mailbox: &MailboxKey,
@@ -213,7 +213,8 @@ impl MessagingApi {
         }
     }
 
-    /// Returns the longest allowed retention time if the data would be accepted.
+    /// Checks whether the quotas allow the sender to store this data, such as a file. If they do,
+    /// returns the longest time for which the data may be kept.
     pub(super) async fn check_send_quota(
         &self,
         check: QuotaCheck,

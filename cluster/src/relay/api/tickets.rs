@@ -33,9 +33,9 @@ const PREFIX: &str = "hgt1_";
 /// Lifetime of a resume ticket. Reconnecting takes at most a few seconds, even when many clients
 /// reconnect with staggered delays.
 pub(crate) const TICKET_TTL: Duration = Duration::from_secs(30);
-/// Maximum amount by which the node that issues a resume ticket may overestimate the uptime of the
-/// node that redeems it. The margin allows for rounding, and for a pause of the redeeming node
-/// around the time of a heartbeat.
+/// Tolerance for checking the expiry time of a resume ticket. The issuing node computes that time
+/// from its estimate of the redeeming node's uptime. The estimate can be too high because of
+/// rounding, or because the redeeming node was paused.
 const UPTIME_TOLERANCE: Duration = Duration::from_secs(5);
 /// Size of a ticket's fixed fields: boot id, node id, expiry, nonce and key id.
 const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8;
@@ -43,8 +43,9 @@ const MAC_BYTES: usize = 32;
 /// Maximum length of an encoded ticket. Large enough for the longest device id, which has 128
 /// bytes.
 const MAX_TICKET_BYTES: usize = 512;
-/// Maximum number of used tickets tracked until they expire, which is more than a node's
-/// connections. At the limit, tickets are rejected and clients fall back to their API keys.
+/// Maximum number of used resume tickets that a node remembers in order to reject their reuse. The
+/// value exceeds the number of connections per node. At the limit, the node rejects further
+/// tickets, and clients use their API keys instead.
 const MAX_USED_TICKETS: usize = 131_072;
 
 /// The device and API key that a ticket authenticates.
@@ -58,7 +59,8 @@ fn mac_key(secret_key: &[u8; 32]) -> [u8; 32] {
     blake3::derive_key("heliograph 2026 resume ticket v1", secret_key)
 }
 
-/// Issues a ticket that authenticates `bearer` on the `target` node.
+/// Issues a single-use resume ticket, with which the device in `bearer` can authenticate on the
+/// `target` node.
 pub(crate) fn issue(
     secret_key: &[u8; 32],
     target: &RedirectTarget,

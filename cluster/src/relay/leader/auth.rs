@@ -63,8 +63,8 @@ impl AuthHandler {
         }
         self.grantor.grant_lease(from, boot_id);
         let lease = self.leases.lock().add_key(from, slot, key_id, key.mailbox);
-        // Read the API key again. If the key was revoked after the first read but before it was
-        // added to the lease, the requesting node was not notified of the revocation.
+        // Read the API key again, now that it is in the requesting node's lease. That node gets no
+        // notification of a revocation that happened between the first read and this point.
         let mut key = read_key(&shard, slot, key_id)?;
         if let Some(key) = &mut key {
             key.sender = self.sender_record(&shard, &key.mailbox)?;
@@ -110,8 +110,9 @@ impl AuthHandler {
         let leader_since = self.grantor.enter_term(fence);
         let outcome = propose_to(&shard, Command::Recovery(command), deadline).await?;
         if let Outcome::Recovered { key_ids } = &outcome {
-            // Name each old API key by its id instead of revoking all of the device's keys.
-            // Otherwise a delayed notification could close connections that use the new key.
+            // Notify the nodes of each revoked API key by its id, instead of revoking all of the
+            // device's keys. A delayed notification for all keys could close connections that use
+            // the device's new key.
             let notifications = key_ids.iter().map(|key_id| {
                 self.key_holders.notify_key_holders(
                     mailbox,
@@ -125,8 +126,8 @@ impl AuthHandler {
         Ok(RelayResponse::Done(outcome))
     }
 
-    /// Returns the device attributes that apply when the device sends, or `None` if
-    /// `SenderControls` is not enabled.
+    /// Returns the device's attributes that affect the messages it sends. Returns `None` if the
+    /// feature `SenderControls` is not enabled.
     fn sender_record(
         &self,
         shard: &ShardHandle,

@@ -56,8 +56,9 @@ impl ContactHandler {
             return Ok(RelayResponse::Done(outcome));
         }
         if is_policy_change && let Some(handle) = self.mailboxes.registry.get(&mailbox) {
-            // The device's accept policy changed. Force its connections to resubscribe, so that
-            // they learn whether to record the recipients of its messages as contacts.
+            // The device's accept policy has changed, so make the device's connections resubscribe.
+            // The subscribe response tells each connection whether to record message recipients as
+            // contacts.
             self.mailboxes.stop_mailbox(&handle);
         }
         self.key_holders.notify_key_holders(mailbox, KeyEvent::Changed, deadline).await?;

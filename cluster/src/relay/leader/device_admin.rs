@@ -98,8 +98,8 @@ impl DeviceAdminHandler {
             && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
             device: row.device,
-            // Build the pseudonym from the mailbox key, without the first 2 bytes, which encode the
-            // hash slot.
+            // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,
+            // which encode the hash slot.
             pseudonym: hex::encode(&mailbox.0[2..8]),
             registered_ms: shard.calendar().to_date_ms(row.registered_ms),
             api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),

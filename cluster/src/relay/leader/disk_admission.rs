@@ -18,8 +18,8 @@ const SMALL_MESSAGE_BYTES: u64 = 4 * 1024;
 /// The size limits that a leader enforces at the current disk usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskAdmission {
-    /// Maximum size accepted from devices registered within the last 24 hours. `None` rejects all
-    /// of their messages.
+    /// Maximum size of a message from a device that registered within the last 24 hours. If `None`,
+    /// all messages from such devices are rejected.
     pub(crate) max_new_device_bytes: Option<u64>,
     /// Maximum size of a message content or file from any sender.
     pub(crate) max_bytes: u64,
@@ -40,9 +40,10 @@ impl DiskAdmission {
     /// Computes the message size limits from the local disk's `free` and `total` bytes, assuming
     /// that all nodes have similar disks.
     ///
-    /// The cluster's capacity is `disk_count` such disks, because one copy of its data is spread
-    /// over that many. Newly registered devices may use `quota_percent` of this capacity, and
-    /// currently use `new_device_bytes`. A `quota_percent` of 100 disables all limits.
+    /// `disk_count` is the number of disks over which one copy of the cluster's data is spread, so
+    /// the cluster's capacity is `disk_count * total`. Newly registered devices may use
+    /// `quota_percent` of this capacity. `new_device_bytes` is the amount that they currently use.
+    /// A `quota_percent` of 100 disables all limits.
     pub(crate) fn new(
         (free, total): (u64, u64),
         disk_count: u64,
@@ -91,8 +92,8 @@ mod tests {
         assert_eq!(
             admission(21, 9 * GIB),
             UNLIMITED,
-            "9 GiB of data from new devices should not limit them, because it is below half of \
-             their 20 GiB quota"
+            "new devices should not be limited at 9 GiB, which is below half of their shared 20 \
+             GiB quota"
         );
         for new_device_bytes in [10 * GIB, 19 * GIB] {
             let small_only = admission(21, new_device_bytes);
@@ -119,8 +120,8 @@ mod tests {
         );
         assert!(
             admission(0, 0).admits(false, SMALL_MESSAGE_BYTES),
-            "a small message should pass even on a full disk, because a separate check handles \
-             low disk space"
+            "a small message should be admitted even on a full disk, because a separate check \
+             handles low disk space"
         );
     }
 

@@ -24,8 +24,8 @@ impl DispatchSignal {
         self.notify.notify_one();
     }
 
-    /// Returns the shards that may have entity messages waiting, and forgets them until `wake` is
-    /// called for them again.
+    /// Returns and clears the set of shards that may have entity messages waiting. A call to `wake`
+    /// adds a shard to the set again.
     pub(crate) fn take_shards(&self) -> BTreeSet<ShardId> {
         std::mem::take(&mut *self.shards.lock())
     }

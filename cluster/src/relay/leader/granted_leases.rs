@@ -62,14 +62,15 @@ struct Subscription {
     shard: ShardId,
     /// Sequence number of the last delivery (batch of messages) that was sent to the connection.
     sent: u64,
-    /// Sequence number of the last delivery that was sent before the lease was last renewed. The
-    /// connection should receive that delivery before the next renewal.
+    /// Number of the last delivery (batch of messages) that was sent before the latest lease
+    /// renewal. If the connection has not received this delivery by the next renewal, the delivery
+    /// counts as lost.
     expected: u64,
     /// Sequence number of the last delivery (batch of messages) that the connection's node reported
     /// as received.
     received: u64,
-    /// Whether the mailbox's actor has stopped, so that this subscription gets no more messages.
-    /// The leader reports this in its response to every lease renewal, until the connection
+    /// Whether this subscription gets no more messages because the mailbox's actor has stopped. The
+    /// leader reports such a subscription at every lease renewal, until the connection
     /// resubscribes.
     is_broken: bool,
 }
@@ -80,8 +81,9 @@ struct Lease {
     id: u64,
     expires_at: Instant,
     subscriptions: BTreeMap<u64, Subscription>,
-    /// Ids of the sessions that the leader must check at each lease renewal. Either a delivery to
-    /// the session was not yet reported as received, or the session's mailbox actor has stopped.
+    /// Ids of the sessions that may have missed messages, which the leader checks at each lease
+    /// renewal. A session is listed if it has not confirmed its last delivery, or if its mailbox
+    /// actor has stopped.
     unconfirmed: BTreeSet<u64>,
     keys: BTreeSet<(Slot, u64)>,
 }
@@ -94,8 +96,8 @@ pub(crate) struct GrantedLeases {
     // `by_mailbox` and `by_key` use tuples as keys instead of nested sets, which would take 5 times
     // the memory. Most mailboxes have one subscription, and most API keys are cached by one node.
     by_mailbox: BTreeSet<(MailboxKey, SubscriptionId)>,
-    /// Records which nodes may cache which API keys. Maps the hash slot, key id and caching node to
-    /// the mailbox of the device that owns the key.
+    /// The API keys that nodes may have cached. Each map key holds the API key's hash slot, its id
+    /// and the caching node. The value is the mailbox of the device that owns the API key.
     by_key: BTreeMap<(Slot, u64, NodeId), MailboxKey>,
 }
 
@@ -134,9 +136,9 @@ impl GrantedLeases {
 
     /// Renews the lease `id` of `node`. Returns `None` if the lease is unknown or expired.
     ///
-    /// Otherwise returns the sessions that have still not received a delivery that was sent before
-    /// the previous renewal. Each result is a session id and the number of the delivery that should
-    /// have arrived.
+    /// Otherwise returns the sessions that have missed a delivery (batch of messages), each with
+    /// the number of that delivery. A delivery counts as missed if it was sent before the previous
+    /// renewal and has still not arrived.
     pub(crate) fn renew(
         &mut self,
         node: NodeId,
@@ -254,8 +256,8 @@ impl GrantedLeases {
         broken
     }
 
-    /// Removes a shard's subscriptions and leased keys when its leadership ends. Returns the
-    /// removed subscriptions.
+    /// Removes a shard's mailbox subscriptions and API keys from all leases. Called when this
+    /// node's term as the shard's leader ends. Returns the removed subscriptions.
     pub(crate) fn remove_shard(
         &mut self,
         shard: ShardId,
@@ -303,8 +305,9 @@ impl GrantedLeases {
         Some(lease.id)
     }
 
-    /// Returns the nodes that may have cached a device's API key or that hold its connections, each
-    /// with its lease id.
+    /// Returns the nodes that must be notified about a device's API key, each with its lease id.
+    /// These are the nodes that may have cached the key, and the nodes to which the device is
+    /// connected.
     ///
     /// A `key_id` of `None` matches all of the device's keys.
     pub(crate) fn holders(
@@ -466,7 +469,7 @@ mod tests {
         assert_eq!(
             leases.add_subscription(id(A, 1), 1, phone, S),
             SubscribeOutcome::Full,
-            "a node without a lease should be rejected"
+            "a subscription from a node without a lease should be rejected"
         );
         leases.grant(A, 5, 77, now);
         assert_eq!(leases.add_subscription(id(A, 1), 2, phone, S), SubscribeOutcome::Added);
@@ -550,7 +553,7 @@ mod tests {
         assert_eq!(
             leases.holders(&phone, Some(11)),
             BTreeMap::new(),
-            "another device's key should not match"
+            "an API key of another device should not match this device's mailbox"
         );
         assert_eq!(leases.holders(&phone, None), BTreeMap::from([(A, 77), (B, 78)]));
         leases.remove_keys(A, &phone, Some(9));
@@ -559,7 +562,8 @@ mod tests {
         assert_eq!(
             leases.holders(&phone, Some(9)),
             BTreeMap::from([(A, 77)]),
-            "a node with a subscription should count as a holder"
+            "a node with a subscription to the mailbox should be notified about the device's \
+             API keys"
         );
         assert!(leases.expiry(A, 77, now).is_some());
         assert!(leases.expiry(A, 76, now).is_none());

@@ -1,4 +1,4 @@
-//! Notifies the nodes that cache a device's API keys when the keys are revoked or change.
+//! When a device's API keys are revoked or changed, notifies the nodes that have cached those keys.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -130,8 +130,8 @@ impl KeyHolders {
         }
     }
 
-    /// Notifies one node of a key event, retrying until the node confirms, its lease expires or the
-    /// deadline passes.
+    /// Notifies one node that a device's API keys were revoked or changed. Retries until the node
+    /// confirms, the node's lease expires, or the deadline passes.
     async fn notify_key_holder(
         &self,
         (node, lease): (NodeId, u64),
@@ -170,7 +170,8 @@ impl KeyHolders {
         }
     }
 
-    /// Applies a key event to this node's own sessions and caches.
+    /// Informs this node's own sessions and caches that a device's API keys were revoked or
+    /// changed.
     pub(super) fn notify_local_sessions(
         &self,
         mailbox: &MailboxKey,

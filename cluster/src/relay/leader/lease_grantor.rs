@@ -20,11 +20,11 @@ use crate::{
     relay::wire::{LeaderError, RelayResponse},
 };
 
-/// Time after an election during which the new leader does not confirm that an API key is revoked,
-/// because another node may still have the key cached.
+/// Time after an election for which the new leader delays confirming that an API key is revoked.
+/// During this time, a node may still use the key under a lease from the previous leader.
 ///
-/// The previous leader may have allowed a node to cache the key up to 1 s after that leader last
-/// reached a quorum. That permission lasts another 1 s.
+/// The previous leader can grant such a lease up to 1 s after it last reached a quorum, and the
+/// lease then lasts another 1 s.
 const PREVIOUS_LEASE_GRACE_PERIOD: Duration = Duration::from_millis(2500);
 
 /// The term and start time of this node's leadership of a shard.
@@ -63,9 +63,10 @@ impl LeaseGrantor {
         }
     }
 
-    /// Returns the time at which this node became the shard's leader for the Raft term in `fence`.
-    /// The first call in a term ends the shard's mailbox subscriptions and API key leases from
-    /// earlier terms.
+    /// Returns the time at which this node became the shard's leader in the Raft term of `fence`.
+    ///
+    /// The first call in each term also cleans up after earlier terms: it removes the shard's
+    /// mailbox subscriptions and cached API keys from all leases.
     pub(super) fn enter_term(&self, fence: Fence) -> Instant {
         let mut leader_terms = self.leader_terms.lock();
         if let Some(current) = leader_terms.get(&fence.shard)
@@ -81,7 +82,8 @@ impl LeaseGrantor {
         since
     }
 
-    /// Ends all mailbox subscriptions and API key leases of a shard that this node no longer leads.
+    /// Called when this node stops leading a shard. Removes the shard's mailbox subscriptions and
+    /// cached API keys from all leases.
     pub(super) fn leave_term(&self, shard: ShardId) {
         let mut leader_terms = self.leader_terms.lock();
         if leader_terms.remove(&shard).is_some() {

@@ -1,4 +1,5 @@
-//! Connects the mailbox actors to the subscriptions of the nodes that they deliver to.
+//! Passes events to the mailbox actors, and passes the actors' messages to the nodes whose
+//! connections are subscribed.
 
 use std::sync::{Arc, Weak};
 
@@ -68,7 +69,7 @@ impl Mailboxes {
         )
     }
 
-    /// Removes the subscription of a session that no longer exists on node `from`.
+    /// Removes the mailbox subscription of a client connection that has closed on node `from`.
     pub(super) fn on_orphaned(&self, from: NodeId, session_id: u64) {
         let leased = self
             .leases
@@ -98,13 +99,14 @@ impl Mailboxes {
         self.notifier.notify_unsubscribed(leased);
     }
 
-    /// Passes the effect of a Raft entry to the mailbox's actor, if the mailbox has one.
+    /// Notifies a mailbox's actor that an applied Raft entry has changed the mailbox. Does nothing
+    /// if the mailbox is not in use.
     pub(super) fn on_applied(&self, mailbox: &MailboxKey, event: MailboxEvent) {
         let Some(handle) = self.registry.get(mailbox) else { return };
         if let Err((TrySendError::Full, _)) = handle.try_send(event) {
-            // The mailbox actor's inbox is full, so the actor would miss this event. Stop the
-            // actor. Its connections then resubscribe, and a new actor reads the mailbox from
-            // storage.
+            // The mailbox actor's inbox is full, so the actor would miss this event. Stop the actor
+            // instead. The mailbox's connections then resubscribe, and a new actor reads the
+            // mailbox from storage.
             tracing::warn!("mailbox actor inbox overflowed, restarting the actor");
             self.stop_mailbox(&handle);
         }

@@ -65,8 +65,8 @@ impl Notifier {
         }
     }
 
-    /// Sends a notice to a node. The receiver detects a lost notice from a gap in delivery numbers
-    /// or at its next lease renewal.
+    /// Sends a one-way notice to a node, without retries. If the notice is lost, the receiver finds
+    /// out from a gap in the delivery numbers, or when it next renews its lease.
     pub(super) fn notify(
         &self,
         to: NodeId,

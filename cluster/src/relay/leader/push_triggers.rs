@@ -71,8 +71,8 @@ struct TriggerHistory {
     triggered_at: Instant,
     /// Whether the device has read its mailbox since its last push notification.
     has_fetched: bool,
-    /// The time from which the rate limit allows a full burst of push notifications to the device
-    /// again. Each notification moves this time later by [`RATE_LIMIT_INTERVAL`].
+    /// The time at which the device's rate limit for push notifications is fully reset. Each
+    /// notification moves this time later by [`RATE_LIMIT_INTERVAL`].
     rate_limit_at: Instant,
 }
 
@@ -178,8 +178,8 @@ impl PushTriggers {
         }
     }
 
-    /// Requests a push notification if the device has no connection. `is_new` is `true` for a newly
-    /// accepted message.
+    /// Requests a push notification for the mailbox's device if that device is offline. `is_new` is
+    /// `true` if the reason is a newly accepted message.
     pub(super) fn trigger_if_offline(&self, mailbox: MailboxKey, is_new: bool) {
         if self.leases.lock().subscribed_nodes(&mailbox).is_empty() {
             self.queue.trigger(mailbox, is_new);
@@ -290,7 +290,7 @@ mod tests {
         triggers.trigger(phone, false);
         assert!(
             matches!(triggers.next(), NextAction::Wait(Some(_))),
-            "a repeated notification should be deferred"
+            "a second push notification to the same device should be postponed"
         );
         tokio::time::sleep(REPEAT_INTERVAL).await;
         assert!(matches!(triggers.next(), NextAction::Deferred(_)));

@@ -22,7 +22,8 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for proposing a quota update. The next check retries a failed update.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The quotas that each shard is known to enforce, with the leader term in which this was verified.
+/// The quotas that each shard is known to enforce, and the Raft term in which this node last
+/// verified them.
 type SyncedQuotas = BTreeMap<ShardId, (u64, ShardQuotas, QuotaOverrides)>;
 
 /// Keeps the quotas of the shards that this node leads equal to the cluster settings, until the
@@ -37,7 +38,7 @@ pub(super) async fn run_quota_sync(shards: Arc<LedShards>) {
             sync_shards(&shards, &current, &mut synced).await;
         }
         tokio::select! {
-            biased; // Apply a settings change immediately.
+            biased; // Check for changed settings first, so that new quotas apply immediately.
             changed = topology.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(SYNC_INTERVAL) => {}
         }
@@ -68,8 +69,8 @@ async fn sync_quotas(shard: &ShardHandle, topology: &Topology, desired: ShardQuo
         || try_propose(shard, Command::SetQuotas(Box::new(desired))).await
 }
 
-/// Updates a shard's per-mailbox quota overrides if they differ from `desired`. Returns `true` if
-/// the shard is now up to date.
+/// Updates the individual quotas that an operator has set for mailboxes in a shard, if they differ
+/// from `desired`. Returns `true` if the shard is now up to date.
 async fn sync_overrides(shard: &ShardHandle, desired: &QuotaOverrides) -> bool {
     shard.read(|rows| QuotaOverrides::read(rows)).is_ok_and(|current| current == *desired)
         || try_propose(shard, Command::SetQuotaOverrides(Box::new(desired.clone()))).await

@@ -56,8 +56,8 @@ impl Recipients {
         Self { shards: Arc::clone(shards), cache: RecipientCache::default() }
     }
 
-    /// Returns the command that stores a message. Messages for unregistered recipients use a
-    /// command with a smaller quota.
+    /// Returns the Raft command that stores a message. If the recipient is not registered, returns
+    /// a variant of the command that enforces a smaller quota.
     pub(super) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
         let topology = self.shards.topology();
         let has_shares = topology

@@ -131,8 +131,8 @@ impl ShardService {
         request: RelayRequest,
         deadline: Instant,
     ) -> RelayResponse {
-        // Box the less common handlers so that they do not enlarge the future of `Enqueue`, the
-        // most common request.
+        // Box the futures of the less common handlers. Otherwise they would enlarge this function's
+        // future for every request, including the most common one, `Enqueue`.
         let result = match request {
             RelayRequest::Enqueue(enqueue) => match self.sender_quotas.check_admission(&enqueue) {
                 Some(rejection) => Ok(RelayResponse::Done(rejection)),

@@ -19,7 +19,7 @@ const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
-/// Handles reads and acknowledgements from clients that have no session.
+/// Handles mailbox reads and acknowledgements from REST clients, which have no session.
 pub(super) struct PullHandler {
     shards: Arc<LedShards>,
     mailboxes: Arc<Mailboxes>,
@@ -57,8 +57,8 @@ impl PullHandler {
                 Ok(Ok(Some(messages))) => return Ok(RelayResponse::Messages(messages)),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Ok(RelayResponse::Messages(Vec::new())),
-                // The mailbox has too many long polls. Sleep for the requested time, then read
-                // once.
+                // The mailbox has too many long polls to accept another. Instead, sleep for the
+                // requested wait time and then read the mailbox once.
                 Ok(Ok(None)) => tokio::time::sleep_until(wait_deadline).await,
             }
         }

@@ -84,8 +84,8 @@ impl SenderQueryHandler {
         let (found, is_accepted) = result.map_err(storage_error)?;
         let pending = found.into_iter().find(|found| found.sender == sender);
         if !is_accepted {
-            // The recipient does not accept this sender. Report every known message of the sender
-            // as queued, so that the sender learns nothing about their delivery.
+            // The recipient does not accept messages from this sender, so the sender must learn
+            // nothing about delivery. Report the message as queued, whatever its real status is.
             let is_known = pending.is_some()
                 || shard.removal_reason(fingerprint, sender_fingerprint).is_some();
             return Ok(RelayResponse::MessageStatus(is_known.then_some(MessageStatus::Queued)));

@@ -82,8 +82,9 @@ impl ClusterSenderUsage {
             Some((broadcast_at, existing)) => {
                 existing != report || !report.is_empty() && now >= broadcast_at + RESEND_INTERVAL
             }
-            // This node just became the shard's leader. Broadcast the usage report even if it is
-            // empty, in case other nodes still have a non-empty report from the previous leader.
+            // This node has just become the shard's leader. If the previous leader reported any
+            // storage usage, broadcast even an empty report, so that it replaces the old report on
+            // other nodes.
             None => had_usage || !report.is_empty(),
         };
         let broadcast_at = match previous.and_then(|existing| existing.broadcast_at) {
@@ -104,8 +105,8 @@ impl ClusterSenderUsage {
         self.0.values().map(|entry| entry.report.new_device_mib << 20).sum()
     }
 
-    /// Returns the senders that may be over their storage quota: those whose cluster-wide usage has
-    /// reached `min_limit`. `min_limit` is the smallest quota that any sender has.
+    /// Returns the senders that may be over their storage quota. A sender is included if its
+    /// cluster-wide usage has reached `min_limit`, the smallest quota that any sender has.
     pub(crate) fn heavy_senders(
         &mut self,
         min_limit: SenderLimit,
@@ -177,12 +178,12 @@ mod tests {
         assert!(!usage.record_local(&report(1, 1, &[(7, 60)]), now));
         assert!(
             usage.record_local(&report(1, 1, &[(7, 60)]), now + RESEND_INTERVAL),
-            "an unchanged report should be resent after the interval"
+            "an unchanged usage report should be resent after RESEND_INTERVAL"
         );
         assert!(usage.record_local(&report(1, 1, &[]), now + RESEND_INTERVAL));
         assert!(!usage.record_local(&report(1, 1, &[]), now + 3 * RESEND_INTERVAL));
-        // If the previous leader reported any storage usage, a new leader broadcasts its own report
-        // even though that report is empty.
+        // A new leader must broadcast an empty report once, to replace the previous leader's
+        // non-empty report.
         usage.record_remote(report(2, 4, &[(7, 60)]), now);
         assert!(usage.record_local(&report(2, 5, &[]), now));
         assert!(!usage.record_local(&report(2, 5, &[]), now));

@@ -32,9 +32,9 @@ use crate::{
 /// messages.
 enum PendingUpdate {
     Done(UpdateResult),
-    /// The Raft commands that result from the connection's report have been proposed. One deletes
-    /// acknowledged messages, and one marks messages that only a WebSocket Pong confirmed as
-    /// retained.
+    /// The leader has proposed up to two Raft commands for the connection's report. The first
+    /// deletes the acknowledged messages. The second applies to messages that only a WebSocket Pong
+    /// confirmed, and stops them from being pushed again.
     Proposed([Option<Proposal>; 2]),
 }
 
@@ -56,11 +56,10 @@ impl PendingUpdate {
     }
 }
 
-/// A connection's report of written and acknowledged messages, after it was sent to the mailbox's
-/// actor.
+/// A connection's delivery report that is waiting for the mailbox actor's reply.
 ///
-/// Contains the mailbox, the messages that only a WebSocket Pong confirmed, and a receiver for the
-/// acknowledgements that the actor accepts.
+/// The tuple holds the mailbox, the messages that only a WebSocket Pong confirmed, and the channel
+/// on which the actor returns the accepted acknowledgements.
 type DispatchedUpdate = Option<(
     MailboxKey,
     Vec<MessagePosition>,
@@ -176,9 +175,9 @@ impl SubscriptionHandler {
         }
         let dispatched: Vec<_> =
             entries.into_iter().map(|entry| self.dispatch_update(from, entry)).collect();
-        // All connection reports were sent to their mailbox actors above, so the actors already
-        // work concurrently. Awaiting their replies one by one needs fewer task wakeups than
-        // joining the futures.
+        // Await the mailbox actors' replies one by one, which needs fewer task wakeups than joining
+        // the futures. The actors still work concurrently, because all reports were sent to them
+        // above.
         let mut pending = Vec::with_capacity(dispatched.len());
         for dispatched in dispatched {
             pending.push(self.propose_update(&handle, dispatched, deadline).await);
@@ -202,9 +201,9 @@ impl SubscriptionHandler {
         Some((mailbox, retained, reply_rx))
     }
 
-    /// Waits until the mailbox actor has processed a connection's report. Then proposes two Raft
-    /// commands, where needed: one for the accepted acknowledgements, and one for the messages that
-    /// only a WebSocket Pong confirmed.
+    /// Waits until the mailbox actor has processed a connection's delivery report, and then
+    /// proposes the resulting Raft commands. One command deletes the acknowledged messages. Another
+    /// marks the messages that only a WebSocket Pong confirmed.
     async fn propose_update(
         &self,
         shard: &ShardHandle,
@@ -242,8 +241,8 @@ impl SubscriptionHandler {
     }
 }
 
-/// Returns the result for a successful subscription, which includes whether the device
-/// auto-approves contacts.
+/// Returns the result of a successful mailbox subscription. The result tells the connection whether
+/// to record the recipients of the device's messages as contacts.
 fn subscribe_result(
     shard: &ShardHandle,
     mailbox: &MailboxKey,

@@ -36,14 +36,14 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 8192;
 /// Maximum number of concurrent long polls per node. Long polls are cheap, so the limit is higher
 /// than for other requests.
 const MAX_LONG_POLLS: usize = 16_384;
-// All of this node's requests may go to a single peer. Check that they use at most 75% of the
-// transport's limit on concurrent calls per peer.
+// Check that this node's own request limits add up to at most 75% of the transport's limit on
+// concurrent calls per peer. That matters because all requests may go to the same peer.
 const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_PEER / 4 * 3);
 
 /// Selects the concurrency limit that applies to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestClass {
-    /// A client request that completes as soon as possible.
+    /// An ordinary client request, which does not wait for new messages.
     Normal,
     /// A client request that may wait until messages arrive (a long poll).
     LongPoll,
@@ -146,7 +146,8 @@ impl ShardRouter {
         tokio::time::timeout_at(deadline, call).await.unwrap_or(Err(RelayError::Unavailable))
     }
 
-    /// Sends a request to a specific node once, without following leader hints.
+    /// Sends a request to the given node. Does not retry, and does not follow a redirect to another
+    /// leader.
     pub(crate) async fn call_node(
         &self,
         node: NodeId,
@@ -162,7 +163,8 @@ impl ShardRouter {
         wire::decode(&response).ok_or(CallError::Rejected(node))
     }
 
-    /// Notifies a leader that a session no longer exists on this node.
+    /// Notifies a shard's leader that a client connection has closed on this node, so that the
+    /// leader removes the connection's mailbox subscription.
     pub(crate) fn report_orphaned(&self, leader: NodeId, shard: ShardId, session_id: u64) {
         if leader == self.local {
             self.service.on_orphaned(leader, session_id);
@@ -268,8 +270,8 @@ impl ShardRouter {
             LeaderError::NotReady | LeaderError::Unknown | LeaderError::Overloaded => {
                 RouteFailure::NotReady
             }
-            // A leader with a storage failure steps down, and the other replicas elect a new
-            // leader.
+            // Treat a storage failure like an unreachable node, because that leader steps down and
+            // the other replicas elect a new leader.
             LeaderError::Storage => RouteFailure::Unreachable,
         }
     }
@@ -285,7 +287,8 @@ impl ShardRouter {
         if node == self.local {
             return tokio::select! {
                 biased; // Use a response that has arrived, even if the leader has since changed.
-                // Box the handler's future because it is large and most requests go to other nodes.
+                // Box the local handler's future. It is large, and would otherwise also enlarge the
+                // requests that go to other nodes, which are the majority.
                 response = Box::pin(self.service.handle(node, request.clone(), deadline)) => {
                     AttemptResult::Response(response)
                 }

@@ -43,8 +43,8 @@ pub(crate) struct RoutePlan {
     redirects: u32,
     /// Number of replicas to which the request was sent since the last backoff delay.
     tried: usize,
-    /// Selects the replica to which the request is sent next: its index in `replicas` is this value
-    /// modulo the number of replicas.
+    /// Round-robin counter that selects the next replica to try. The index into `replicas` is this
+    /// value modulo the number of replicas.
     next_index: usize,
     backoffs: u32,
 }
@@ -84,8 +84,8 @@ impl RoutePlan {
     ) {
         match failure {
             // The node is unreachable, but a different leader is now known, so try that leader
-            // next. Trying the replicas in order could start with a node that is down, and block
-            // until the connection times out.
+            // next. Trying the replicas in order is slower, because a node that is down blocks the
+            // request until the connection times out.
             RouteFailure::Unreachable if leader.is_some_and(|leader| leader != node) => {
                 self.hint = leader
             }
@@ -95,8 +95,9 @@ impl RoutePlan {
                 self.redirects += 1;
                 self.hint = Some(leader);
             }
-            // The leader cannot serve requests yet, and the other replicas would only redirect to
-            // it. Mark all replicas as tried, so that the next step is a backoff.
+            // The leader cannot serve requests yet, so wait before retrying. Trying the other
+            // replicas is useless because they would redirect to the same leader, so mark them all
+            // as tried.
             RouteFailure::NotReady => self.tried = self.replicas.len(),
             RouteFailure::NotLeader(_) | RouteFailure::Unreachable => {}
         }
@@ -139,7 +140,8 @@ mod tests {
         assert_eq!(
             plan.next_step(None),
             RouteStep::Try(B),
-            "B should be tried as the next replica, not as a hint"
+            "after too many redirects, B should be tried only because it is the next replica in \
+             order"
         );
         plan.on_failure(B, RouteFailure::NotLeader(Some(A)), None);
         assert_eq!(plan.next_step(None), RouteStep::Try(C));

@@ -18,11 +18,11 @@ use crate::{
     },
 };
 
-/// Maximum number of messages tracked per session: twice the leader's
+/// Maximum number of messages that one session tracks. This is twice the leader's
 /// `DeliveryLimits::max_unacknowledged`.
 ///
-/// Beyond this limit, the oldest messages must have been removed by other means, such as another
-/// connection's acknowledgement.
+/// A session can exceed this limit only if its oldest messages have already left the mailbox, for
+/// example because another connection acknowledged them.
 pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
 
 /// How far the delivery of one message to this connection has progressed.
@@ -80,14 +80,15 @@ pub(crate) struct SessionState {
     received: u64,
     items: BTreeMap<MessagePosition, TrackedMessage>,
     by_id: HashMap<MessageId, MessagePosition>,
-    /// Highest sequence number seen for each priority level.
+    /// For each message priority, the highest sequence number that this session has received.
     last_seqs: [u64; PRIORITY_COUNT],
     /// Messages that were written to the client's socket, but not yet reported to the shard's
     /// leader.
     written: Vec<MessagePosition>,
     acked: Vec<MessagePosition>,
     to_retain: Vec<MessagePosition>,
-    /// Whether any message in `items` may have the stage [`Stage::Retained`].
+    /// Whether `items` may contain a message in the stage [`Stage::Retained`]. If `false`, eviction
+    /// need not search for such messages.
     has_retained: bool,
 }
 
@@ -104,8 +105,9 @@ impl SessionState {
         state
     }
 
-    /// Prepares a new subscribe request. Increases the generation number that distinguishes this
-    /// session's subscriptions, and adds the messages that the session already has to `entry`.
+    /// Prepares the request `entry`, which subscribes this session to its mailbox. Gives the
+    /// request a new generation number, to distinguish it from earlier subscriptions. Also lists
+    /// the messages that the session has already received.
     pub(crate) fn subscribe(&mut self, entry: &mut SubscribeEntry) {
         self.generation += 1;
         self.is_attached = false;
@@ -133,15 +135,15 @@ impl SessionState {
             return false;
         }
         self.is_attached = true;
-        // The subscribe request listed the acknowledgements that are not committed yet, but the
-        // leader does not commit them on subscription. Send them again in the next update request.
+        // Queue the uncommitted acknowledgements for the next update request. The subscribe request
+        // already listed them, but the leader commits acknowledgements only from update requests.
         self.acked = self.unconfirmed();
         self.retry_retaining()
     }
 
-    /// Queues another report of the messages that only a WebSocket Pong confirmed and that the
-    /// shard has not marked as retained yet. Returns `true` if the session has messages to report
-    /// to the leader.
+    /// Schedules a new report to the leader of all messages in the stage `Retaining`, which the
+    /// client confirmed only with a WebSocket Pong. Returns `true` if the session has messages to
+    /// report.
     pub(crate) fn retry_retaining(&mut self) -> bool {
         self.to_retain = self.retaining();
         self.has_pending_update()
@@ -170,8 +172,8 @@ impl SessionState {
         self.received
     }
 
-    /// Returns the messages that the device has acknowledged, but whose acknowledgement the shard
-    /// has not yet confirmed as committed.
+    /// Returns the messages that the device has acknowledged, as long as the shard has not
+    /// confirmed that it committed the acknowledgement.
     pub(crate) fn unconfirmed(&self) -> Vec<MessagePosition> {
         let acknowledged = self.items.iter().filter(|(_, item)| item.stage == Stage::Acknowledged);
         acknowledged.map(|(position, _)| *position).collect()
@@ -182,8 +184,8 @@ impl SessionState {
         self.items.len()
     }
 
-    /// Processes a delivery. Returns whether it arrived in order, and the push for the connection,
-    /// if any.
+    /// Processes a delivery (batch of messages) from the leader. Returns whether the delivery
+    /// arrived in order, and what to push to the connection, if anything.
     pub(crate) fn on_delivery(&mut self, delivery: Deliver) -> (DeliveryOrder, Option<Push>) {
         if delivery.generation != self.generation || delivery.fence.term < self.term {
             return (DeliveryOrder::Stale, None);
@@ -399,8 +401,8 @@ impl SessionState {
     }
 
     fn evict_excess(&mut self) {
-        // If the session tracks too many messages, first forget those that the shard has marked as
-        // retained. They are never pushed again, so no delivery depends on them.
+        // The session may be tracking too many messages. First forget the retained messages, which
+        // the mailbox keeps but never pushes again. No delivery depends on tracking them.
         if self.items.len() > MAX_TRACKED_MESSAGES && std::mem::take(&mut self.has_retained) {
             self.items.retain(|_, item| item.stage != Stage::Retained);
             self.by_id.retain(|_, position| self.items.contains_key(position));

@@ -11,8 +11,8 @@ use crate::{
     relay::{large_content::LargeContent, tasks::Tasks},
 };
 
-/// Timeout for fetching a blob for a connection, after which the client must reconnect. Allows time
-/// for the replicas that hold the blob to start.
+/// Timeout for fetching the content of a large message for a connection. After a timeout, the
+/// client must reconnect. The value is long enough for the replicas that hold the content to start.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Passes pushes to connections.
@@ -23,8 +23,8 @@ pub(super) struct Pusher {
 }
 
 impl Pusher {
-    /// Passes a push to its connection, preserving order. While a blob is being fetched, later
-    /// pushes are queued.
+    /// Passes a push to its connection, preserving the order of pushes. If the content of an
+    /// earlier large message is still being fetched, the push is queued until then.
     pub(super) fn push_in_order(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -97,8 +97,9 @@ fn needs_blob_fetch(push: &Push) -> bool {
     messages.iter().any(|message| message.blob.is_some())
 }
 
-/// Handles a push that the connection rejected. If the connection supports backpressure, that push
-/// and all queued pushes are redelivered later.
+/// Handles a push that the connection rejected. If the connection supports backpressure, the
+/// rejected push and all queued pushes are delivered again later. Otherwise returns the reason for
+/// closing the connection.
 fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
     // Empty the push queue while holding the session lock. Deliveries hold the same lock, so no new
     // push can be queued in the meantime.
@@ -109,8 +110,8 @@ fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason>
     if can_redeliver { Ok(()) } else { Err(CloseReason::SlowReader) }
 }
 
-/// Pops the next queued push. If the queue is empty, removes it so that later pushes go directly to
-/// the connection.
+/// Removes and returns the connection's next queued push. If the queue is empty, sets the queue to
+/// `None`, so that later pushes go directly to the connection.
 fn pop_queued(entry: &SessionEntry) -> Option<Push> {
     let mut queue = entry.push_queue.lock();
     let push = queue.as_mut().and_then(VecDeque::pop_front);

@@ -27,7 +27,8 @@ pub(crate) struct SessionHandle {
     entry: Arc<SessionEntry>,
     manager: Arc<SessionManager>,
     outbound: OrderedSender,
-    /// Keeps sends in order while their recipients are recorded as contacts.
+    /// Held while the recipient of an outgoing message is recorded as a contact, so that later
+    /// messages cannot overtake that message.
     contact_lock: OnceLock<Box<Mutex<()>>>,
 }
 
@@ -46,8 +47,8 @@ impl SessionHandle {
         Some(Self { entry, manager: Arc::clone(manager), outbound, contact_lock: OnceLock::new() })
     }
 
-    /// Sends a message. If `auto_approves` is set, first records the recipient as a contact (see
-    /// [`crate::relay::contact_cache`]).
+    /// Sends a message. If `auto_approves` is set, first records the recipient as a contact of the
+    /// sender, so that replies are accepted. See [`crate::relay::contact_cache`].
     async fn send_recording_contact(
         &self,
         message: NewMessage,
@@ -153,8 +154,8 @@ impl Drop for SessionHandle {
     }
 }
 
-/// The session of a connection that the cluster asked to close as soon as it connected. The session
-/// receives no messages, but the client can still send messages until it disconnects.
+/// The session of a connection that was told to close immediately after it connected. The client
+/// receives no messages, but can still send messages until it disconnects.
 pub(crate) struct RejectedSession {
     router: Arc<ShardRouter>,
     large_content: Arc<LargeContent>,

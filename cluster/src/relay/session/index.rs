@@ -26,7 +26,8 @@ struct Entries {
 #[derive(Default)]
 pub(crate) struct SessionIndex {
     entries: RwLock<Entries>,
-    /// Closed sessions whose connections had no space for the close notification.
+    /// Closed sessions whose connection has not been told to close yet, because the connection's
+    /// queue was full.
     pending_closes: Mutex<Vec<(Arc<SessionEntry>, CloseReason)>>,
 }
 
@@ -68,7 +69,8 @@ impl SessionIndex {
         self.unregister(entry);
         entry.shard_sessions.remove(entry.id);
         if entry.sink.push(Push::Close(reason)).is_err() {
-            // The connection's queue is full. Retry the close notification later.
+            // The connection's queue is full, so it cannot be told to close now. Remember the
+            // session and try again later.
             let mut pending_closes = self.pending_closes.lock();
             if pending_closes.len() < MAX_PENDING_CLOSES {
                 pending_closes.push((Arc::clone(entry), reason));

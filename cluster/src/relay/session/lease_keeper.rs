@@ -51,8 +51,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Returns the set of this node's client sessions whose mailboxes are on `shard`. Calls
-    /// `on_created` if that set had to be created.
+    /// Returns this node's client sessions whose mailboxes are on `shard`. On the first call for a
+    /// shard, creates the `ShardSessions` and passes it to `on_created`.
     pub(super) fn shard_sessions(
         &self,
         shard: ShardId,
@@ -99,7 +99,8 @@ impl LeaseKeeper {
         self.detach(invalidated);
     }
 
-    /// Renews leases and retries pending close notifications until the future is dropped.
+    /// Periodically renews this node's leases with shard leaders. Also retries closing the
+    /// connections whose queue was full. Runs until the future is dropped.
     pub(crate) async fn run_lease_renewal(self: Arc<Self>, index: Arc<SessionIndex>) {
         let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

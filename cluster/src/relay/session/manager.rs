@@ -45,7 +45,8 @@ use crate::{
 /// Maximum time spent committing a closed connection's remaining acknowledgements.
 const ACK_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Owns this node's sessions, the leases that cover them, and the API key and contact caches.
+/// Owns this node's client sessions and the leases that keep their mailbox subscriptions valid.
+/// Also owns the caches of API keys and contacts.
 pub(crate) struct SessionManager {
     pub(super) router: Arc<ShardRouter>,
     pub(super) large_content: Arc<LargeContent>,
@@ -143,7 +144,8 @@ impl SessionManager {
         tokio::time::timeout(timeout, self.flush_acks.wait()).await.is_ok()
     }
 
-    /// Returns the sessions of a shard, and starts the shard's subscriber on first use.
+    /// Returns this node's client sessions whose mailboxes are on `shard`. The first call for a
+    /// shard starts the task that subscribes those sessions at the shard's leader.
     fn shard_sessions(&self, shard: ShardId) -> Arc<ShardSessions> {
         self.leases.shard_sessions(shard, |sessions| {
             let subscriber = ShardSubscriber {
@@ -181,8 +183,8 @@ impl SessionManager {
             }
         }
         if pushed.is_err() {
-            // The connection rejected a push within the window that it requested, so it is too slow
-            // or already closed.
+            // The connection rejected messages although they fit within the flow control limit that
+            // it requested. It is too slow or already closed, so end its session.
             ::metrics::counter!(metrics::SLOW_READERS_TOTAL).increment(1);
             self.index.close(entry, CloseReason::SlowReader);
         }
@@ -190,8 +192,9 @@ impl SessionManager {
 
     /// Cleans up after a connection closes.
     ///
-    /// Commits the remaining acknowledgements before ending the subscription. Otherwise an older
-    /// connection of the device could receive the acknowledged messages again.
+    /// First commits the connection's remaining acknowledgements, and then ends its mailbox
+    /// subscription. In the opposite order, an older connection of the same device could receive
+    /// the acknowledged messages again.
     pub(crate) fn on_disconnected(&self, entry: &Arc<SessionEntry>) {
         self.index.unregister(entry);
         let positions = entry.with_state(|state| state.unconfirmed());
@@ -212,8 +215,8 @@ impl SessionManager {
             for positions in positions.chunks(MAX_ACK_ITEMS) {
                 let items = positions.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
                 let request = RelayRequest::Acknowledge { mailbox, items: items.collect() };
-                // Ignore errors. If this acknowledgement is lost, the messages are only delivered
-                // to the device again.
+                // Ignore errors. If this acknowledgement is lost, the only consequence is that the
+                // device receives the messages again.
                 let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
             for items in retained.chunks(MAX_ACK_ITEMS) {
@@ -250,7 +253,7 @@ impl NoticeSink for SessionManager {
                     self.index.close(&entry, CloseReason::TryAgainLater);
                 }
             }
-            // The remaining notice types are not addressed to sessions.
+            // Ignore all other kinds of notices, because they are not addressed to client sessions.
             _ => {}
         }
     }

@@ -102,8 +102,9 @@ impl OrderedSender {
         }
     }
 
-    /// Applies `event` to the sequencer on behalf of the `send` call `id`. Then wakes, in order,
-    /// the `send` calls that can now continue.
+    /// Updates the sequencer, which orders the connection's outgoing messages, by calling `event`
+    /// for the `send` call `id`. Then wakes the `send` calls that can now continue, in their
+    /// original order.
     fn update(&self, id: u64, event: impl FnOnce(&mut SendSequencer) -> Vec<u64>) {
         let ready: Vec<_> = {
             let State { sequencer, wakers } = &mut *self.0.lock();
@@ -140,8 +141,8 @@ impl<'a> InFlightSend<'a> {
     }
 
     /// Makes one attempt to send the message to its shard. Returns `None` if the message must be
-    /// sent again, because it arrived before its predecessor or the shard rejected its uploaded
-    /// content.
+    /// sent again. That happens if the message arrived before the previous message, or if the shard
+    /// rejected the message's uploaded content.
     async fn attempt(
         &mut self,
         router: &ShardRouter,

@@ -16,9 +16,9 @@ use crate::{
     model::{MailboxKey, Priority},
 };
 
-/// Maximum total size, per connection, of the messages that are kept because their send ended
-/// without a known outcome. The size includes memory overhead. 1 MiB equals the amount of data that
-/// may wait to be written to a connection.
+/// Maximum memory per connection for abandoned messages. A message is abandoned if its caller
+/// stopped waiting before the shard responded, and is kept so that it can be sent again. 1 MiB
+/// equals the amount of data that may wait to be written to a connection.
 const MAX_ABANDONED_BYTES: usize = 1024 * 1024;
 /// Approximate memory used by a message in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
@@ -36,8 +36,8 @@ enum Stage {
     /// be sent or completed first.
     Waiting,
     /// The caller stopped waiting for a response, so it is unknown whether the shard stored the
-    /// message. Holds the message, or `None` while a later `send` call is sending it again to find
-    /// out.
+    /// message. A later `send` call sends the message again to find out. The value is the message,
+    /// or `None` while it is being sent again.
     Abandoned(Option<Box<Enqueue>>),
 }
 
@@ -64,8 +64,8 @@ impl PendingSend {
 /// The next action for a task that is sending a message to a shard in order.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SendStep {
-    /// Send the message to the shard now. The value identifies the previous message, which the
-    /// shard must accept first, if there is one.
+    /// Send the message to the shard now. If the value is `Some`, it identifies the previous
+    /// message, which the shard must accept first.
     Send(Option<(u128, u16)>),
     /// First send this earlier message again, to learn whether the shard stored it. Its original
     /// caller stopped waiting before the shard responded.
@@ -151,7 +151,7 @@ impl SendSequencer {
         let index = self.index_of(id);
         let item = self.items.remove(index).expect("index_of returns a valid index");
         if self.items.is_empty() {
-            // No messages are being sent. Free the memory of the empty queue, so that idle
+            // No messages are being sent. Replace the empty queue to free its buffer, so that idle
             // connections use less memory.
             self.items = VecDeque::new();
         }
@@ -170,9 +170,9 @@ impl SendSequencer {
         self.release_ready(self.items[index].key)
     }
 
-    /// Returns `true` if the messages that are kept because their outcome is unknown exceed
-    /// `MAX_ABANDONED_BYTES`. The connection must then close. After that, their order no longer
-    /// needs to be guaranteed.
+    /// Returns `true` if this connection keeps more than `MAX_ABANDONED_BYTES` of messages whose
+    /// outcome is unknown. The connection must then close, which ends the ordering guarantee that
+    /// requires keeping those messages.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.abandoned_bytes > MAX_ABANDONED_BYTES
     }
@@ -189,8 +189,8 @@ impl SendSequencer {
         let mut ready = Vec::new();
         for item in self.items.iter_mut().filter(|item| item.key == key) {
             match item.stage {
-                // The queue starts with messages whose outcome is unknown. Wake the task of the
-                // first waiting message, which sends them again.
+                // The oldest messages have an unknown outcome and must be sent again first. Skip
+                // them, and wake the task of the first waiting message so that it sends them.
                 Stage::Abandoned(_) if previous.is_none() => {
                     is_behind_abandoned = true;
                     continue;
@@ -286,12 +286,12 @@ mod tests {
         assert_eq!(
             sequencer.on_completed(sent[0].0),
             [sent[1].0, sent[2].0],
-            "waiting sends should be released in order"
+            "the waiting messages should become ready to send in their original order"
         );
         assert_eq!(sequencer.next_step(sent[1].0), SendStep::Send(None));
         assert_eq!(sequencer.next_step(sent[2].0), SendStep::Send(token(sent[1].0, &sent[1].1)));
-        // The shard's rejection of message `d` arrives after its predecessor `c` was sent again, so
-        // `d` can be sent again immediately.
+        // The shard rejects message `d` as out of order. Its predecessor `c` has already been sent
+        // again, so `d` can be sent again immediately.
         assert_eq!(sequencer.on_out_of_order(sent[3].0), [sent[3].0]);
         assert_eq!(sequencer.next_step(sent[3].0), SendStep::Send(token(sent[2].0, &sent[2].1)));
     }
@@ -303,8 +303,8 @@ mod tests {
         sequencer.on_out_of_order(sent[1].0);
         let next = sequencer.push(&message_to(1, "c"));
         assert_eq!(sequencer.next_step(next), SendStep::Wait);
-        // Message `c` was never sent to the shard. If its caller stops waiting, it is known not to
-        // be stored and need not be sent later.
+        // The caller of message `c` stops waiting. `c` was never sent, so the shard cannot have
+        // stored it, and it need not be sent later.
         assert!(sequencer.on_abandoned(next, Box::new(message_to(1, "c"))).is_empty());
         assert_eq!(sequencer.on_completed(sent[0].0), [sent[1].0]);
         assert!(sequencer.on_completed(sent[1].0).is_empty());
@@ -332,7 +332,8 @@ mod tests {
         assert_eq!(
             sequencer.next_step(next[0].0),
             SendStep::Wait,
-            "an abandoned message should not be resolved twice at once"
+            "a message with an unknown outcome should not be resent while it is already being \
+             resent"
         );
         // The task that was resending message `a` also stops waiting. The task of the next message
         // must then resend `a`.

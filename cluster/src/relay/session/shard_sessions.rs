@@ -1,7 +1,8 @@
-//! This node's client sessions whose mailboxes are on one shard.
+//! Tracks this node's client sessions for one shard: the sessions whose mailboxes that shard
+//! stores.
 //!
-//! Tracks which sessions must subscribe at the shard's leader, and which have written or
-//! acknowledged messages to report. [`super::shard_subscriber`] sends those requests to the leader.
+//! A session may need to subscribe at the shard's leader, or to report delivered and acknowledged
+//! messages. [`super::shard_subscriber`] sends those requests to the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -38,8 +39,8 @@ const MAX_UPDATE_BATCH: usize = 1024;
 /// Maximum number of concurrent requests per shard that report written and acknowledged messages.
 /// Each request with acknowledgements waits for a Raft commit, so several requests must overlap.
 const MAX_UPDATES_IN_FLIGHT: usize = 8;
-/// Maximum number of closed sessions waiting to be reported to the leader. Sized for all of a
-/// node's sessions.
+/// Maximum number of closed sessions that wait to be reported to the shard's leader. The limit is
+/// large enough for all of a node's sessions to close at once.
 const MAX_CLOSED_SESSIONS: usize = 65_536;
 /// Delay before a failed subscribe request is retried.
 pub(super) const RESUBSCRIBE_BACKOFF: Duration = Duration::from_millis(50);
@@ -61,7 +62,8 @@ pub(crate) struct SessionEntry {
     pub(crate) sink: Arc<dyn PushSink>,
     pub(crate) shard_sessions: Arc<ShardSessions>,
     pub(crate) state: Mutex<SessionState>,
-    /// Pushes that wait for a blob fetch. `None` if no fetch is in progress.
+    /// Pushes that must wait until the content of a large message has been fetched. `None` if no
+    /// fetch is in progress.
     pub(crate) push_queue: Mutex<Option<VecDeque<Push>>>,
     /// Whether the connection is closing or closed. Nothing more is pushed to a closed connection.
     pub(crate) is_closed: AtomicBool,
@@ -87,8 +89,9 @@ impl SessionEntry {
             *state = SessionState::default();
             drop(state);
             let close = || self.sink.push(Push::Close(CloseReason::TryAgainLater));
-            // The sink itself may be the source of the panic. In that case, the connection's own
-            // timeouts close it.
+            // Ignore a second panic while closing the connection, because the connection's
+            // `PushSink` may have caused the first panic. The connection is then closed by its own
+            // timeouts.
             let _ = catch_unwind(AssertUnwindSafe(close));
             R::default()
         })
@@ -122,8 +125,8 @@ impl SessionEntry {
         self.with_state(|state| state.generation())
     }
 
-    /// Returns this session's entry for a subscribe request, with some fields left empty.
-    /// `SessionState::subscribe` fills in `generation` and the lists of messages.
+    /// Builds this session's part of a subscribe request. `generation` and the lists of messages
+    /// are left empty, because `SessionState::subscribe` fills them in.
     pub(crate) fn subscribe_entry(&self) -> SubscribeEntry {
         SubscribeEntry {
             session_id: self.id,
@@ -169,7 +172,8 @@ impl State {
 /// The contents of one request that reports written messages, acknowledged messages and closed
 /// sessions to a shard's leader.
 pub(super) struct UpdateBatch {
-    /// The leader's lease under which the sessions in this request are subscribed.
+    /// The lease from the shard's leader that keeps the mailbox subscriptions of these sessions
+    /// valid.
     pub(super) grant: Grant,
     pub(super) updates: Vec<(Arc<SessionEntry>, UpdateEntry)>,
     /// Ids of the sessions that have closed.
@@ -226,9 +230,9 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Schedules a report to the leader of the messages that clients confirmed only with a
-    /// WebSocket Pong. Such messages were not reported while the feature `RetainedMessages` was
-    /// disabled.
+    /// Called when the feature `RetainedMessages` becomes enabled. Schedules a report to the leader
+    /// of the messages that clients confirmed only with a WebSocket Pong, which could not be
+    /// reported before.
     pub(crate) fn retry_retaining(&self) {
         let mut state = self.state.lock();
         let State { sessions, dirty, .. } = &mut *state;
@@ -266,7 +270,8 @@ impl ShardSessions {
         self.wake.notify_one();
     }
 
-    /// Returns the lease from the shard's leader under which these sessions are subscribed, if any.
+    /// Returns the lease from the shard's leader that keeps the mailbox subscriptions of these
+    /// sessions valid, if there is one.
     pub(crate) fn grant(&self) -> Option<Grant> {
         self.state.lock().grant
     }
@@ -295,8 +300,8 @@ impl ShardSessions {
         }
     }
 
-    /// Resubscribes the sessions that, according to the leader, have missed a delivery. Skips a
-    /// session if that delivery has arrived in the meantime.
+    /// Resubscribes each session that the leader reports as having missed a delivery (batch of
+    /// messages). Skips a session if the delivery has arrived since the report.
     pub(crate) fn detach_lagging(&self, lagging: &[(u64, u64)]) {
         let mut state = self.state.lock();
         for (session_id, delivery_no) in lagging {
@@ -423,8 +428,9 @@ impl ShardSessions {
         let mut state = self.state.lock();
         let grant = state.grant?;
         let mut updates = Vec::new();
-        // Check whether the feature `RetainedMessages` is enabled while holding the lock. Otherwise
-        // `retry_retaining` could run between this check and the use of its result.
+        // Hold the lock while checking whether the feature `RetainedMessages` is enabled. Otherwise
+        // `retry_retaining` could queue messages after the check, and the code below would drop
+        // them.
         let can_retain = can_retain();
         while updates.len() < MAX_UPDATE_BATCH
             && let Some(session_id) = state.dirty.pop_first()
@@ -436,9 +442,9 @@ impl ShardSessions {
                 continue;
             };
             if !can_retain {
-                // The shard cannot retain messages yet, so do not report those that only a
-                // WebSocket Pong confirmed. They stay pending and may be delivered again, which is
-                // better than losing them.
+                // The feature `RetainedMessages` is not enabled yet, so do not report the messages
+                // that only a WebSocket Pong confirmed. These messages stay pending and may be
+                // delivered again, which is better than losing them.
                 update.retained.clear();
             }
             updates.push((Arc::clone(session), update));

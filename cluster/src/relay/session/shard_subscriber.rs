@@ -48,7 +48,8 @@ pub(super) struct ShardSubscriber {
 }
 
 impl ShardSubscriber {
-    /// Sends subscribe and update requests until the future is dropped.
+    /// Sends the sessions' subscribe requests and delivery reports to the shard's leader. Runs
+    /// until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             let has_updates = self.sessions.has_updates();

@@ -27,8 +27,9 @@ struct EntityLimits {
     /// Maximum number of inbox messages. At the limit, the shard rejects messages from other
     /// shards.
     max_inbox_messages: u64,
-    /// Maximum number of outbox messages per destination shard. At the limit, changes that send
-    /// more messages are rejected. The same limit applies to the local inbox.
+    /// Maximum number of entity messages that may wait for one destination shard, or in this
+    /// shard's own inbox. At the limit, the shard rejects entity changes that would send more
+    /// messages.
     ///
     /// Changes made by message handlers are exempt, because two shards could otherwise deadlock.
     max_outbox_messages: u64,
@@ -77,7 +78,8 @@ impl EntityLeader {
         if let Some(cause) = lock_for {
             self.acquire_write_lock(entity, cause, deadline).await?;
         }
-        // Check leadership again, because it may have changed while waiting for the lock.
+        // Check again that this node leads the shard, because it may have lost the leadership while
+        // waiting for the entity's write lock.
         let (shard, _) = self.shards.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
         let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
@@ -112,9 +114,9 @@ impl EntityLeader {
             EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
             _ => None,
         };
-        // A change from `Entities::ensure` may have been prepared without the entity's write lock.
-        // Acquire the lock now. Otherwise a continuous series of such changes could starve another
-        // writer that must read the entity twice.
+        // Acquire the entity's write lock now, because `Entities::ensure` may prepare a change
+        // without it. If such changes skipped the lock, a steady stream of them could forever block
+        // another writer that needs two reads to prepare its change.
         if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
             self.acquire_write_lock(entity, *cause, deadline).await?;
         }

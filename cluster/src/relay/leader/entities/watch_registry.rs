@@ -1,10 +1,11 @@
-//! Leader side of entity watches.
+//! The leader's side of entity watches, which notify other nodes when an entity changes.
 //!
-//! The leader keeps one watcher per node and shard, under a lease that each poll renews. A change
-//! is reported until the node acknowledges it, so a lost response is harmless.
+//! For each shard, the leader records which entities each node watches. The record expires unless
+//! the node keeps polling. The leader reports a change until the node acknowledges it, so a lost
+//! response is harmless.
 //!
-//! Watchers are not replicated. If a node's watcher is missing, the node registers again and treats
-//! all of its entities as changed.
+//! These records are not replicated. If the leader has no record for a node, the node registers
+//! again and treats all of its watched entities as changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +38,8 @@ struct Watcher {
     renewed_at: Instant,
     /// Sequence number of the most recent change to any entity that this node watches.
     last_seq: u64,
-    /// The entities that the node watches. The value is the sequence number of the entity's latest
-    /// change if the node has not acknowledged that change yet, and otherwise 0.
+    /// The entities that the node watches. Each value is the sequence number of the entity's latest
+    /// unacknowledged change, or 0 if there is none.
     watched: BTreeMap<EntityAddress, u64>,
     /// The changed entities whose change the watching node has not acknowledged yet, keyed by the
     /// change's sequence number.
@@ -61,8 +62,8 @@ impl WatchRegistry {
     /// Updates the set of entities that a node watches. Returns the `Notify` that signals changes
     /// to those entities.
     ///
-    /// Returns `None` if the request's lease id is unknown. The exception is a request with
-    /// `is_first` set, which creates the lease.
+    /// If the request's lease id is unknown and `is_first` is set, creates the lease. If the id is
+    /// unknown and `is_first` is not set, returns `None`.
     pub(super) fn update(
         &self,
         node: NodeId,
@@ -149,8 +150,8 @@ impl WatchRegistry {
         }
     }
 
-    /// Removes all entity watches on a shard, except those that were registered in the Raft term of
-    /// `fence`.
+    /// Removes the entity watches on a shard. If `fence` is given, keeps the watches that were
+    /// registered in the Raft term of `fence`.
     pub(crate) fn remove_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let term = fence.map(|fence| fence.term);
         self.0.lock().remove_where(|(watcher_shard, _), watcher| {
@@ -226,7 +227,7 @@ mod tests {
         assert_eq!(
             unacked(&registry),
             expected,
-            "changes should be reported again until acknowledged"
+            "entity changes should be reported again until the node acknowledges them"
         );
         registry.update(NODE, FENCE, &request(false, 2, &[], &[]), now).unwrap();
         assert_eq!(unacked(&registry), Some((3, vec!["a".into()])));

@@ -24,7 +24,7 @@ const MAX_WAITERS: usize = 256;
 /// waiting writers are removed.
 const MAX_IDLE_LOCKS: usize = 8192;
 
-/// The write lock of one entity and its queue of waiters.
+/// The write lock of one entity, with the queue of writers that wait for the lock.
 #[derive(Debug)]
 struct EntityLock {
     holder: ChangeCause,
@@ -112,8 +112,8 @@ impl WriteQueue {
         if lock.waiters.len() < MAX_WAITERS {
             lock.waiters.push_back((cause, grant));
         }
-        // If too many writers are waiting for the lock, the sender `grant` was not queued. It is
-        // dropped here, so the returned receiver gets an error.
+        // If the queue of waiting writers is full, `grant` is dropped without being queued. The
+        // returned receiver then gets an error, which rejects the writer.
         Some(granted)
     }
 
@@ -176,7 +176,7 @@ mod tests {
         assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
         assert!(
             queue.acquire(&entity(), ChangeCause::Message(0)).await,
-            "the holder should reacquire its own lock"
+            "a writer should be able to acquire a lock that it already holds"
         );
         assert!(queue.acquire(&entity(), ChangeCause::Message(1)).await);
         assert!(started.elapsed() >= LOCK_TTL && started.elapsed() < LOCK_TTL * 2);

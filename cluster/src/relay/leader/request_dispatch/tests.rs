@@ -50,7 +50,8 @@ mod rest {
 
     use super::*;
 
-    /// Number of concurrent long polls: twice the per-mailbox limit on waiters.
+    /// Number of concurrent long polls in the test. This is twice the number of long polls that one
+    /// mailbox actor accepts.
     const POLLS: usize = 512;
 
     async fn receive(
@@ -91,9 +92,9 @@ mod rest {
         assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
     }
 
-    /// A mailbox's owner can arrange for 1,000 senders to use the same message id, so that the ids
-    /// differ only in their suffix. Acknowledging those messages must not cost one storage read per
-    /// message.
+    /// A mailbox's owner can arrange for 1,000 senders to use the same message id. The recipient
+    /// then sees that id with 1,000 different suffixes. Acknowledging all of them must not cost one
+    /// storage read per message.
     #[tokio::test(start_paused = true)]
     async fn ack_with_many_aliases_of_one_id_needs_few_reads() {
         let fixture = Fixture::new().await;
@@ -252,8 +253,8 @@ impl NoticeSink for RecordingSink {
 }
 
 impl RecordingSink {
-    /// Drains the notices. Returns the sequence numbers of the delivered messages and the number of
-    /// ended subscriptions.
+    /// Removes all recorded notices. Returns the sequence numbers of the messages that they
+    /// delivered, and the number of subscriptions that they ended.
     fn take(&self) -> (Vec<u64>, usize) {
         let (mut seqs, mut unsubscribed) = (Vec::new(), 0);
         for notice in self.0.lock().drain(..) {
@@ -370,7 +371,8 @@ impl Fixture {
         }
     }
 
-    /// Reports the given messages as written and acknowledged by the connection.
+    /// Reports to the leader that the connection has written the messages `seqs` and that its
+    /// client has acknowledged them.
     async fn update(&self, generation: u32, seqs: &[u64]) -> UpdateResult {
         let positions: Vec<_> = seqs.iter().map(|seq| (Priority::Normal, *seq)).collect();
         let entry = UpdateEntry {
@@ -470,8 +472,8 @@ async fn leadership_loss_stops_actors_and_revokes_grants() {
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
-    // The node becomes leader again in a later term, without being notified that it was a follower
-    // in between. The subscription from the earlier term must still end.
+    // Make the node leader of a later term, without a notification that it was a follower in
+    // between. The subscription from the earlier term must still end.
     fixture.shard.set_leadership(&fixture.service, 5, Role::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
 }
@@ -541,8 +543,8 @@ async fn idle_subscribed_mailbox_passivates_and_misses_no_message() {
         tokio::time::sleep(IDLE_PERIOD).await;
         assert!(fixture.is_passivated());
     }
-    // The subscription still exists after the idle actor has stopped. An update with the
-    // subscription's generation number is accepted, and an update with another number is rejected.
+    // Check that the subscription outlives the idle actor. An update must be accepted with the
+    // subscription's generation number (1), and rejected with any other number.
     assert_eq!(fixture.update(1, &[]).await, UpdateResult::Confirmed);
     assert_eq!(fixture.update(2, &[]).await, UpdateResult::Unknown);
     tokio::time::sleep(IDLE_PERIOD).await;
