@@ -106,12 +106,9 @@ fn load(modules: &mut Modules, src: &Path, path: Segments, items: &[Item]) {
     modules.insert(path, module);
 }
 
-/// Resolves `path`, as written in the module `from`, and returns the module that defines the named
-/// item.
-///
-/// If the item is defined in another crate, returns the local module that imports or re-exports it,
-/// which may be `from` itself.
-fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Segments {
+/// Returns the module that defines the item which `path` names in the module `from`, or `None` if
+/// another crate defines the item.
+fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Option<Segments> {
     /// Recursion limit for imports that refer to themselves, such as `use bytes::bytes`.
     const MAX_DEPTH: usize = 8;
     let mut current = from.clone();
@@ -128,12 +125,14 @@ fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) ->
                         let path = [import, &path[index + 1..]].concat();
                         resolve(modules, &current, &path, depth + 1)
                     }
-                    _ => current,
+                    // An import that does not start in this crate.
+                    _ if index == 0 && depth > 0 => None,
+                    _ => Some(current),
                 };
             }
         }
     }
-    current
+    Some(current)
 }
 
 /// Returns every dependency between sibling modules that is part of a cycle.
@@ -141,7 +140,7 @@ fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
     let mut edges = BTreeSet::new();
     for (from, module) in modules {
         for path in &module.paths {
-            let to = resolve(modules, from, path, 0);
+            let Some(to) = resolve(modules, from, path, 0) else { continue };
             if let Some(fork) = from.iter().zip(&to).position(|(a, b)| a != b) {
                 edges.insert((from[..=fork].join("::"), to[..=fork].join("::")));
             }
@@ -192,6 +191,8 @@ fn cycles_are_detected_at_every_level() {
     assert_eq!(check(reexported), ["a -> b", "b -> a"]);
     let nested = "mod m { mod a { use super::{b::B}; } mod b { use crate::m::a::*; } }";
     assert_eq!(check(nested), ["m::a -> m::b", "m::b -> m::a"]);
+    let external = "mod a { use crate::b::Vec; } mod b { pub use std::vec::Vec; use crate::a; }";
+    assert_eq!(check(external), Vec::<String>::new());
     let test_only = "mod a { use crate::b::B; } mod b { #[cfg(test)] mod t { use crate::a; } }";
     assert_eq!(check(test_only), Vec::<String>::new());
 }
