@@ -36,7 +36,8 @@ impl Default for MosaConfig {
     fn default() -> Self {
         Self {
             signature_texts: Vec::new(),
-            // The timeout covers two leader elections (2 to 4 s). Clients rarely wait longer.
+            // The timeout is long enough for two leader elections of 2 to 4 s each. Most clients
+            // give up by then.
             request_timeout: Duration::from_secs(10),
             public_url: None,
             hosts: Vec::new(),

@@ -30,8 +30,8 @@ impl Sender {
     /// Sends a message with the client library, and retries until the relay accepts it. The first
     /// attempt goes to the node at `node_index`.
     ///
-    /// Returns `None` if a node rejects the message because the clocks differ. The client library
-    /// does not adjust its timestamps in that case.
+    /// Returns `None` if a node rejects the message because its clock differs from the client's. A
+    /// retry would fail too, because the client library does not adjust its timestamps.
     pub(super) async fn send_with_sdk(
         &self,
         node_index: usize,

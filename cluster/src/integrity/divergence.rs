@@ -80,9 +80,9 @@ pub(crate) async fn should_accept_rpc(
             true
         }
         Verdict::Contained => true,
-        // The peer lacks entries that the local replica has applied. It is still safe to give Raft
-        // the peer's request if it is a vote request or has an older term, because Raft rejects
-        // such requests itself.
+        // The peer lacks entries that the local replica has applied, so following the peer as a
+        // leader would lose data. Vote requests and requests from an older term may pass, because
+        // Raft rejects them when they come from such a peer.
         Verdict::Missing => !is_from_leader || term < group.log.term(),
         Verdict::Disputed => {
             checker.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);

@@ -20,8 +20,8 @@ use crate::{
 /// Number of heartbeat intervals between two attempts to move leaderships to each group's preferred
 /// node. This is not urgent, and each transfer pauses a group for a few milliseconds.
 const LEADER_BALANCE_TICKS: u32 = 10;
-/// Number of ticks between free disk space checks (2 s). At 200 MB/s, 400 MB can be written in that
-/// time, which the default minimum free space allows for.
+/// Number of ticks between checks of the free disk space (2 s). A disk that is written at 200 MB/s
+/// loses 400 MB between two checks, and the default minimum free space is larger than that.
 const SPACE_CHECK_TICKS: u32 = 4;
 
 /// Messages for the heartbeat actor.

@@ -373,9 +373,9 @@ impl GroupState {
         self.switch_generation(row, batch, committed)
     }
 
-    /// Makes a newly written set of rows the Raft group's current rows. `row` is the metadata row
-    /// that describes the new set. It is committed atomically with `batch`, which holds the final
-    /// rows of the new set.
+    /// Switches the Raft group to a newly written generation of rows. `row` is the metadata row
+    /// that describes the new generation, and `batch` holds the generation's last unwritten rows.
+    /// Both are committed atomically.
     fn switch_generation(
         &self,
         row: GroupMetaRow,

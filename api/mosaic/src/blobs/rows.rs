@@ -97,9 +97,9 @@ pub(super) fn add_owner(
             Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
         }
     } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
-        // The blob already has the maximum number of owners, so the placeholder `ANONYMOUS_OWNER`
-        // is stored instead of this user. This user's upload is permanent, so remove any expiry
-        // time of `ANONYMOUS_OWNER`.
+        // The blob already has the maximum number of owners, so the shared placeholder
+        // `ANONYMOUS_OWNER` is stored instead of this user. The placeholder's ownership normally
+        // expires, but a user's upload must not, so remove the expiry time.
         Lease::release(txn, LEASE_KEY)?;
     }
     if !owners.contains(&owner) {

@@ -43,7 +43,7 @@ pub enum AlarmKind {
 }
 
 impl AlarmKind {
-    /// The name of each kind that this release raises, in the order of the variants.
+    /// The names of all alarm kinds that this release knows, in the order of the enum's variants.
     pub const NAMES: &[&str] = &[
         "disk-rollback",
         "replica-diverged",

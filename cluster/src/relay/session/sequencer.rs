@@ -1,4 +1,4 @@
-//! Keeps the messages that one connection sends in order. This module does no I/O.
+//! Preserves the order of the messages that one connection sends. This module does no I/O.
 //!
 //! Messages with the same mailbox and priority are accepted in the order in which they were
 //! submitted. A message is sent without waiting for the response to the previous message. Instead,

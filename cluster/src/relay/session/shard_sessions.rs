@@ -145,8 +145,8 @@ impl SessionEntry {
 #[derive(Default)]
 struct State {
     sessions: BTreeMap<u64, Arc<SessionEntry>>,
-    /// Ids of the sessions that have no valid subscription, and must subscribe to their mailbox at
-    /// the shard's leader.
+    /// Ids of the sessions without a valid mailbox subscription. Each must send a subscribe request
+    /// to the shard's leader.
     detached: BTreeSet<u64>,
     /// Ids of the sessions that have written or acknowledged messages to report to the shard's
     /// leader.
