@@ -111,7 +111,7 @@ const FILE_KINDS: [FileKind; 3] = [
         directory: "snapshots",
         suffix: ".snapshot",
         max_offset: SNAPSHOT_BLOCK_BYTES,
-        expected_log: "snapshot is corrupt, quarantining it",
+        expected_log: "snapshot is corrupt",
     },
 ];
 

@@ -254,7 +254,7 @@ impl SegmentCursor {
             return;
         }
         let path = segment_path(&shared.config.dir, self.sequence);
-        tracing::error!(path = %path.display(), offset, "log segment is corrupt, check the disk");
+        tracing::error!(path = %path.display(), offset, "log is corrupt, check the disk");
         metrics::log_corruption_found();
         shared.inner.lock().mark_segment_corrupt(self.sequence);
         shared.work_available.notify_one();
