@@ -123,7 +123,7 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     assert_eq!((status, &problem["code"]), (410, &json!("file_lost")));
     let download = carol(&["file", "get", file_id, dir.path().join("got").to_str().unwrap()]);
     assert!(
-        !download.status.success() && utf8(&download.stderr).contains("lost the file"),
+        !download.status.success() && utf8(&download.stderr).contains("(file_lost)"),
         "{download:?}"
     );
 
