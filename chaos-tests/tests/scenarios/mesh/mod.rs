@@ -233,7 +233,7 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
     // Check that the test exercised both outcomes: a radio displayed at least one message, and at
     // least one message hit the rate limit.
     ensure!(
-        displayed_count > 0 && reasons.contains(&"node_rate_limited"),
+        displayed_count > 0 && reasons.contains(&"node_busy"),
         "expected at least one displayed text and one rate-limited message"
     );
     Ok(())
