@@ -19,9 +19,9 @@ use crate::model::account::AccountMessage;
 /// their key prefix `s/`. This key cannot collide with a challenge, because the rest of a
 /// challenge's key is hexadecimal.
 const TOMBSTONE_KEY: &str = "s/deleted";
-/// How long the cluster remembers that an account was deleted, if the account uses tokens that the
-/// cluster issued. The record must outlive all tokens, which are valid for 1 day. A second day is
-/// added because the clocks of cluster nodes can differ.
+/// Retention time of the record that marks an account as deleted. It applies to accounts that use
+/// tokens issued by the cluster. The record must outlive those tokens, which are valid for 1 day. A
+/// second day is added because the clocks of cluster nodes can differ.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
 
 /// Records when an account was deleted, so that tokens issued before the deletion can be rejected.
