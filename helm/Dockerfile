@@ -2,7 +2,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked -p heliograph-node --features jemalloc \
+RUN cargo build --profile dist --locked -p heliograph-node --no-default-features --features jemalloc \
  && strip target/dist/heliograph && .ci/image target/dist/heliograph /image
 
 FROM scratch

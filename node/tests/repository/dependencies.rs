@@ -100,16 +100,13 @@ fn policy_rejects_bad_license_source_and_banned_crate() {
     );
 }
 
-/// The crates.io version of `base2histogram` uses 26 MiB of memory on every node, and that of
-/// `rmqtt-utils` adds 9 seconds to every build.
+/// The crates.io version of `base2histogram` uses 26 MiB of memory on every node.
 #[test]
-fn patched_crates_replace_registry_versions() {
+fn patched_crate_replaces_registry_version() {
     let packages = packages();
-    for name in ["base2histogram", "rmqtt-utils"] {
-        let matching = packages.iter().filter(|package| package["name"] == name);
-        let sources: Vec<_> = matching.map(|package| &package["source"]).collect();
-        assert_eq!(sources, [&Value::Null], "{name}");
-    }
+    let matching = packages.iter().filter(|package| package["name"] == "base2histogram");
+    let sources: Vec<_> = matching.map(|package| &package["source"]).collect();
+    assert_eq!(sources, [&Value::Null]);
 }
 
 #[test]

@@ -39,12 +39,23 @@ fn dependencies_have_same_features_in_every_build() {
         let rebuilt: Vec<_> = used.iter().filter(is_rebuilt).collect();
         assert!(
             rebuilt.is_empty(),
-            "{label} rebuilds these dependencies; add them and their features to \
-             .cargo/features: {rebuilt:#?}"
+            "{label} rebuilds these dependencies. Run `cargo hakari generate` (see \
+             .cargo/workspace-hack/Cargo.toml): {rebuilt:#?}"
         );
     };
     assert_unified("cargo run", &[], "normal");
     for (package, _) in crate::layers::ALLOWED_DEPENDENCIES {
         assert_unified(package, &["--package", package], "normal,dev");
     }
+}
+
+#[test]
+fn release_build_has_no_test_features() {
+    let has_test_util = |args: &[&str]| {
+        let dependencies = resolved_dependencies(&[args, &["--edges", "normal"]].concat());
+        dependencies.iter().any(|line| line.starts_with("tokio ") && line.contains("test-util"))
+    };
+    assert!(has_test_util(&[]), "the development build should share tokio with the tests");
+    assert!(!has_test_util(&["--no-default-features"]));
+    assert!(!has_test_util(&["--package", "heliograph-bridge"]));
 }

@@ -20,12 +20,10 @@ const FRONTEND_DEPENDENCIES: &[&str] =
 /// The workspace crates that each crate may depend on. `chaos-tests` drives the binary through the
 /// typed client, and uses `cluster` for simulation.
 pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    // These crates patch dependencies of openraft and rmqtt-codec. No workspace crate uses them
-    // directly.
+    // This crate patches a dependency of openraft. No workspace crate uses it directly.
     ("base2histogram", &[]),
-    ("rmqtt-utils", &[]),
-    // This crate has no code. Every crate depends on it to unify dependency features.
-    ("heliograph-features", &[]),
+    // This crate has no code. It unifies dependency features in development builds.
+    ("heliograph-workspace-hack", &[]),
     ("heliograph-transport", &[]),
     ("heliograph-storage", &[]),
     // This crate is the interface between the frontends and the cluster.
@@ -156,9 +154,9 @@ const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("ractor", &["heliograph-cluster"]),
     ("clap", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
     ("figment", &["heliograph-node"]),
-    // `heliograph-features` does not call `anyhow`. It depends on `anyhow` only so that every build
+    // `heliograph-workspace-hack` does not call `anyhow`. It depends on `anyhow` only so that every build
     // enables the same Cargo features of it, because third-party dependencies use it too.
-    ("anyhow", &["heliograph-node", "heliograph-chaos-tests", "heliograph-features"]),
+    ("anyhow", &["heliograph-node", "heliograph-chaos-tests", "heliograph-workspace-hack"]),
     ("tracing-subscriber", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
 ];
 
@@ -191,7 +189,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
             continue;
         };
         for dependency in dependencies {
-            if dependency == "heliograph-features" {
+            if dependency == "heliograph-workspace-hack" {
                 continue;
             }
             if graph.contains_key(dependency) && !allowed.contains(&dependency.as_str()) {
