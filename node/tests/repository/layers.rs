@@ -24,6 +24,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     // This crate has no code. It unifies dependency features in development builds.
     ("heliograph-workspace-hack", &[]),
+    // Any crate may use this crate to spawn its tasks.
+    ("heliograph-tasks", &[]),
     ("heliograph-transport", &[]),
     ("heliograph-storage", &[]),
     // This crate is the interface between the frontends and the cluster.
@@ -189,7 +191,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
             continue;
         };
         for dependency in dependencies {
-            if dependency == "heliograph-workspace-hack" {
+            if dependency == "heliograph-workspace-hack" || dependency == "heliograph-tasks" {
                 continue;
             }
             if graph.contains_key(dependency) && !allowed.contains(&dependency.as_str()) {

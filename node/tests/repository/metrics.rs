@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 /// The crate folders to search for metrics. The last path segment is the crate's name in its metric
 /// prefix.
-const CRATES: [&str; 12] = [
+const CRATES: [&str; 13] = [
     "api/admin",
     "api/mesh",
     "api/mosa",
@@ -17,6 +17,7 @@ const CRATES: [&str; 12] = [
     "cluster/api",
     "node",
     "storage",
+    "tasks",
     "transport",
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
