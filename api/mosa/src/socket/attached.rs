@@ -9,7 +9,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    AckItem, DeliveryWindow, Principal, Push, PushSink, Relay, Session,
+    AckItem, DeliveryWindow, Principal, Relay, Session,
     model::{DeviceId, Priority},
 };
 use heliograph_server::{MemoryExhausted, MemoryReservation};
@@ -31,23 +31,6 @@ const UNACKED_ENTRY_BYTES: usize = 192;
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
 /// Minimum time for which delivery pauses when the memory budget for clients is exhausted.
 const MEMORY_PRESSURE_BACKOFF: Duration = Duration::from_secs(2);
-
-/// Receives messages from the cluster for one device on a shared WebSocket connection, and adds
-/// them to the connection's send queue.
-struct AttachedSink {
-    attached: Arc<AttachedDevice>,
-    send_queue: Arc<SendQueue>,
-}
-
-impl PushSink for AttachedSink {
-    fn push(&self, push: Push) -> Result<(), Push> {
-        self.send_queue.push_for(Some(&self.attached), push)
-    }
-
-    fn supports_backpressure(&self) -> bool {
-        true
-    }
-}
 
 /// Lock that keeps the messages sent by one device in order while the device's bandwidth limit
 /// delays them.
@@ -179,9 +162,8 @@ impl AttachedDevices {
         let unacked = received.len();
         self.reservation.try_grow(ATTACHMENT_BYTES + unacked * UNACKED_ENTRY_BYTES)?;
         let attached = Arc::new(AttachedDevice { principal });
-        let sink =
-            AttachedSink { attached: Arc::clone(&attached), send_queue: Arc::clone(send_queue) };
-        let session = relay.connect(&attached.principal, received, ATTACHED_WINDOW, Arc::new(sink));
+        let sink = send_queue.handle(Some(Arc::clone(&attached)));
+        let session = relay.connect(&attached.principal, received, ATTACHED_WINDOW, sink);
         let device = attached.device().clone();
         let attachment = Attachment { attached, session };
         self.devices.insert(

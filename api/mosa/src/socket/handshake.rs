@@ -17,7 +17,7 @@ use heliograph_websocket::{
 use tokio::time::Instant;
 
 use super::{
-    connection::DeviceConnection,
+    connection::ConnectionActor,
     frames::{self, AuthMethod},
     msgpack::{msgpack_to_json, send_frame},
 };
@@ -34,7 +34,7 @@ enum ConnectionState {
     /// The cluster is verifying the API key.
     Authenticating(Box<PendingAuth>),
     /// The device is authenticated and can exchange messages.
-    Authenticated(Box<DeviceConnection>),
+    Authenticated(Box<ConnectionActor>),
     /// Authentication failed and the connection is closing.
     Rejected,
 }
@@ -152,7 +152,7 @@ impl DeviceProtocol {
         );
         let service = Arc::clone(&self.service);
         let AuthOptions { ack_mode, received } = options;
-        let connection = DeviceConnection::new(
+        let connection = ConnectionActor::new(
             service,
             &self.budget,
             identity,

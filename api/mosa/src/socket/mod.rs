@@ -46,6 +46,6 @@ mod tests {
     #[test]
     fn idle_connection_state_fits_size_limits() {
         assert!(size_of::<DeviceProtocol>() <= 96);
-        assert!(size_of::<connection::DeviceConnection>() <= 384);
+        assert!(size_of::<connection::ConnectionActor>() <= 384);
     }
 }

@@ -1,5 +1,7 @@
-//! Bounded queue of the items that the cluster has pushed to a connection but that are not yet
-//! written.
+//! The inbox of a connection actor, its messages and its handle.
+//!
+//! The cluster sends through a [`ConnectionHandle`]. The bounded [`SendQueue`] holds the resulting
+//! [`ConnectionMessage`]s until the actor can write them. A request to close bypasses the queue.
 //!
 //! Queued items count against the memory budget shared by all clients. When the budget is
 //! exhausted, the slowest readers are disconnected.
@@ -38,21 +40,23 @@ const SKIPPED_BYTES: usize = 64;
 /// device.
 const MAX_ATTACHED_BYTES: usize = 1024 * 1024;
 
-/// An item waiting to be written to the socket.
+/// A message for a connection actor, which writes it to the socket.
 #[derive(Clone, Debug)]
-pub(super) enum QueueItem {
+pub(super) enum ConnectionMessage {
+    /// A message from the device's mailbox.
     Message(Arc<Message>),
     /// A range of sequence numbers at one priority that will never be delivered, and the reason.
     Skipped(Priority, [u64; 2], &'static str),
+    /// An encoded real-time frame, which is never stored.
     Ephemeral(Bytes),
 }
 
 /// An item from the send queue, with the device on the shared connection that will receive it. The
 /// device is `None` in two cases: the item goes to the device that opened the connection, or the
 /// item is a real-time frame.
-type AddressedItem = (Option<Arc<AttachedDevice>>, QueueItem);
+type AddressedItem = (Option<Arc<AttachedDevice>>, ConnectionMessage);
 
-impl QueueItem {
+impl ConnectionMessage {
     /// Returns the item's estimated memory use in bytes.
     fn bytes(&self) -> usize {
         match self {
@@ -66,14 +70,14 @@ impl QueueItem {
 /// One device's queued items, with a FIFO queue per priority. Higher priorities go first, because
 /// on a slow link an urgent message could otherwise wait for minutes.
 #[derive(Default)]
-struct PriorityQueues([VecDeque<QueueItem>; PRIORITY_COUNT]);
+struct PriorityQueues([VecDeque<ConnectionMessage>; PRIORITY_COUNT]);
 
 impl PriorityQueues {
     fn is_empty(&self) -> bool {
         self.0.iter().all(VecDeque::is_empty)
     }
 
-    fn pop(&mut self) -> Option<QueueItem> {
+    fn pop(&mut self) -> Option<ConnectionMessage> {
         self.0.iter_mut().rev().find_map(VecDeque::pop_front)
     }
 
@@ -83,12 +87,12 @@ impl PriorityQueues {
         };
         match push {
             Push::Messages(messages) => {
-                messages
-                    .into_iter()
-                    .for_each(|message| enqueue(message.priority, QueueItem::Message(message)));
+                messages.into_iter().for_each(|message| {
+                    enqueue(message.priority, ConnectionMessage::Message(message))
+                });
             }
             Push::Skipped { priority, from, to, reason } => {
-                enqueue(priority, QueueItem::Skipped(priority, [from, to], reason));
+                enqueue(priority, ConnectionMessage::Skipped(priority, [from, to], reason));
             }
             _ => {}
         }
@@ -147,7 +151,7 @@ impl FairQueue {
         }
         let (_, frame) = self.ephemeral.pop_front()?;
         self.ephemeral_bytes -= frame.len();
-        Some((None, QueueItem::Ephemeral(frame)))
+        Some((None, ConnectionMessage::Ephemeral(frame)))
     }
 
     fn pop_stored(&mut self) -> Option<AddressedItem> {
@@ -237,6 +241,24 @@ struct QueueState {
     is_closed: bool,
 }
 
+/// The handle through which the cluster sends one device's messages to a connection actor.
+pub(super) struct ConnectionHandle {
+    queue: Arc<SendQueue>,
+    /// The receiving device on a shared connection, or `None` for the device that opened the
+    /// connection.
+    attached: Option<Arc<AttachedDevice>>,
+}
+
+impl PushSink for ConnectionHandle {
+    fn push(&self, push: Push) -> Result<(), Push> {
+        self.queue.push_for(self.attached.as_ref(), push)
+    }
+
+    fn supports_backpressure(&self) -> bool {
+        self.attached.is_some()
+    }
+}
+
 /// Queue between the cluster, which pushes items, and the connection, which writes them.
 pub(super) struct SendQueue {
     state: Mutex<QueueState>,
@@ -254,6 +276,15 @@ impl SendQueue {
             is_closed: false,
         };
         Self { state: Mutex::new(state), waker: AtomicWaker::new() }
+    }
+
+    /// Returns a handle that sends to this queue. `attached` is the receiving device on a shared
+    /// connection, or `None` for the device that opened the connection.
+    pub(super) fn handle(
+        self: &Arc<Self>,
+        attached: Option<Arc<AttachedDevice>>,
+    ) -> Arc<ConnectionHandle> {
+        Arc::new(ConnectionHandle { queue: Arc::clone(self), attached })
     }
 
     /// Pops the next item. If the queue is empty, registers `cx` to be woken by the next push.
@@ -318,22 +349,9 @@ impl SendQueue {
         state.writing_bytes = 0;
         state.reservation.clear();
     }
-}
 
-impl PushSink for SendQueue {
-    fn push(&self, push: Push) -> Result<(), Push> {
-        self.push_for(None, push)
-    }
-}
-
-impl SendQueue {
-    /// Adds items from the cluster to the send queue. `attached` is the receiving device on a
-    /// shared connection, or `None` for the device that opened the connection.
-    pub(super) fn push_for(
-        &self,
-        attached: Option<&Arc<AttachedDevice>>,
-        push: Push,
-    ) -> Result<(), Push> {
+    /// Adds items from the cluster to the queue, and wakes the connection.
+    fn push_for(&self, attached: Option<&Arc<AttachedDevice>>, push: Push) -> Result<(), Push> {
         let result = self.state.lock().try_push(attached, push);
         // Wake the connection's task in two cases. If items were queued, the task must write them.
         // If items for a device on a shared connection were rejected, the task must restart
@@ -401,6 +419,12 @@ mod tests {
 
     use super::*;
 
+    impl SendQueue {
+        fn push(&self, push: Push) -> Result<(), Push> {
+            self.push_for(None, push)
+        }
+    }
+
     fn ephemeral(bytes: usize) -> Push {
         Push::Ephemeral(Bytes::from(vec![0; bytes]))
     }
@@ -434,11 +458,13 @@ mod tests {
             assert!(queue.push(push).is_ok());
         }
         let popped = std::iter::from_fn(|| queue.poll_pop(&cx)).map(|(_, item)| match item {
-            QueueItem::Message(message) => format!("{} {}", message.priority.name(), message.seq),
-            QueueItem::Skipped(priority, [from, to], _) => {
+            ConnectionMessage::Message(message) => {
+                format!("{} {}", message.priority.name(), message.seq)
+            }
+            ConnectionMessage::Skipped(priority, [from, to], _) => {
                 format!("{} {from}-{to}", priority.name())
             }
-            QueueItem::Ephemeral(frame) => format!("live {}", frame.len()),
+            ConnectionMessage::Ephemeral(frame) => format!("live {}", frame.len()),
         });
         let order = ["live 1", "urgent 1", "live 2", "low 1", "low 2", "low 3-4"];
         assert_eq!(popped.collect::<Vec<_>>(), order);

@@ -23,7 +23,7 @@ use tokio::time::{Interval, interval};
 
 use super::{
     frames,
-    send_queue::{QueueItem, SendQueue},
+    send_queue::{ConnectionMessage, SendQueue},
 };
 use crate::{
     config::{MosaConfig, SocketConfig},
@@ -105,8 +105,7 @@ impl EventStream {
         let socket = &service.socket;
         let window =
             DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
-        let session =
-            service.relay.connect(&principal, &[], window, Arc::clone(&send_queue) as Arc<_>);
+        let session = service.relay.connect(&principal, &[], window, send_queue.handle(None));
         let poll = service.drain.long_poll(Duration::MAX);
         Self {
             principal,
@@ -162,15 +161,15 @@ impl Stream for EventStream {
         }
         while let Some((_, item)) = self.send_queue.poll_pop(cx) {
             let event = match item {
-                QueueItem::Message(message) => self.message_event(&message),
-                QueueItem::Skipped(priority, [from, to], reason) => {
+                ConnectionMessage::Message(message) => self.message_event(&message),
+                ConnectionMessage::Skipped(priority, [from, to], reason) => {
                     self.cursor.advance(priority, to, 0);
                     Some(finish_event(
                         Vec::new(),
                         &frames::skipped(priority, from, to, reason, None),
                     ))
                 }
-                QueueItem::Ephemeral(frame) => Some(finish_event(Vec::new(), &frame)),
+                ConnectionMessage::Ephemeral(frame) => Some(finish_event(Vec::new(), &frame)),
             };
             if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));

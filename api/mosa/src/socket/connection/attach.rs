@@ -5,12 +5,12 @@ use std::{sync::Arc, task::Context};
 
 use heliograph_cluster_api::{
     AckPolicy, ApiKey, CloseReason, Principal,
-    model::{DeviceId, Priority},
+    model::{DeviceId, Message, Priority},
 };
 use heliograph_server::Problem;
 use heliograph_websocket::SendBuffer;
 
-use super::{Completion, DeviceConnection, write_message_frame};
+use super::{Completion, ConnectionActor, write_message_frame};
 use crate::{
     codes,
     public_urls::PublicUrls,
@@ -18,12 +18,12 @@ use crate::{
         attached::{AttachedDevices, Attachment},
         frames,
         msgpack::send_frame,
-        send_queue::{AttachedDevice, QueueItem},
+        send_queue::AttachedDevice,
     },
     wire::{fields::JsonObject, message::parse_received},
 };
 
-impl DeviceConnection {
+impl ConnectionActor {
     /// Returns the device on this shared connection that the frame's `sender_id` field names.
     /// Returns `None` if the sender is the device that opened the connection.
     ///
@@ -178,32 +178,25 @@ impl DeviceConnection {
         send_frame(out, self.is_msgpack, &frame);
     }
 
-    /// Writes an item from the send queue to the send buffer, for a device on this shared
-    /// connection. Drops the item if the device has left the connection.
+    /// Returns `true` if the device has not left this connection since it joined as `attached`.
+    pub(super) fn is_attached(&self, attached: &Arc<AttachedDevice>) -> bool {
+        let devices = self.attached_devices.as_ref();
+        devices.is_some_and(|devices| devices.current_attachment(attached).is_some())
+    }
+
+    /// Writes a message to the send buffer, for a device on this shared connection.
     pub(super) fn deliver_to_attached(
         &mut self,
         attached: &Arc<AttachedDevice>,
-        item: QueueItem,
+        message: &Message,
         urls: &PublicUrls,
         out: &mut SendBuffer,
     ) {
         let Some(devices) = &mut self.attached_devices else { return };
-        if devices.current_attachment(attached).is_none() {
+        if devices.record_queued(attached, message.position()).is_err() {
+            self.force_detach(attached, CloseReason::SlowReader, out);
             return;
         }
-        match item {
-            QueueItem::Message(message) => {
-                if devices.record_queued(attached, message.position()).is_err() {
-                    self.force_detach(attached, CloseReason::SlowReader, out);
-                    return;
-                }
-                write_message_frame(out, self.is_msgpack, &message, attached.device(), urls);
-            }
-            QueueItem::Skipped(priority, [from, to], reason) => {
-                let frame = frames::skipped(priority, from, to, reason, Some(attached.device()));
-                send_frame(out, self.is_msgpack, &frame);
-            }
-            QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
-        }
+        write_message_frame(out, self.is_msgpack, message, attached.device(), urls);
     }
 }

@@ -1,5 +1,9 @@
-//! An authenticated WebSocket connection of a device. The connection handles the client's frames,
-//! delivers messages, and tracks which messages the client has acknowledged.
+//! The connection actor, which serves an authenticated WebSocket connection of a device.
+//!
+//! The actor handles the client's frames and the [`ConnectionMessage`]s in its inbox, and tracks
+//! which messages the client has acknowledged. It runs on the task that owns the socket and does
+//! not use ractor, which would multiply the size of an idle connection
+//! (`docs/adr/0026-connection-actor.md`). A panic closes only this connection.
 
 mod attach;
 mod throttle;
@@ -30,7 +34,7 @@ use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
     msgpack::send_frame,
-    send_queue::{QueueItem, SendQueue},
+    send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
 };
 use crate::{
     codes,
@@ -150,8 +154,8 @@ impl KeyCheck {
     }
 }
 
-/// State of an authenticated WebSocket connection.
-pub(super) struct DeviceConnection {
+/// The actor of an authenticated WebSocket connection.
+pub(super) struct ConnectionActor {
     service: Arc<SocketService>,
     principal: Principal,
     session: Arc<dyn Session>,
@@ -179,7 +183,7 @@ pub(super) struct DeviceConnection {
     _connected_gauge: GaugeGuard,
 }
 
-impl DeviceConnection {
+impl ConnectionActor {
     /// Creates the state of an authenticated connection and subscribes to the device's mailbox.
     /// `received` lists the messages that the device got on an earlier connection.
     pub(super) fn new(
@@ -195,8 +199,7 @@ impl DeviceConnection {
         let socket = &service.config;
         let window =
             DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
-        let sink = Arc::clone(&send_queue) as Arc<_>;
-        let session = service.relay.connect(&principal, received, window, sink);
+        let session = service.relay.connect(&principal, received, window, send_queue.handle(None));
         let implicit_acks: Vec<AckItem> = match ack_mode {
             // This client does not send explicit acknowledgements. So acknowledge the messages that
             // the client reports as received on an earlier connection.
@@ -259,7 +262,7 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns the time at which [`DeviceConnection::on_deadline`] must be called.
+    /// Returns the time at which [`ConnectionActor::on_deadline`] must be called.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.drain_phase {
             DrainPhase::NotDraining | DrainPhase::Closed => None,
@@ -567,29 +570,41 @@ impl DeviceConnection {
             if out.is_ping_due() {
                 self.send_ack_ping(out);
             }
-            let Some((attached, item)) = self.send_queue.poll_pop(cx) else {
+            let Some((attached, message)) = self.send_queue.poll_pop(cx) else {
                 if let Some(attached_devices) = &self.attached_devices {
                     attached_devices.resume_delivery(self.send_queue.take_stalled());
                 }
                 break;
             };
-            if let Some(attached) = attached {
-                self.deliver_to_attached(&attached, item, urls, out);
-                continue;
-            }
-            match item {
-                QueueItem::Message(message) => self.deliver(&message, urls, out),
-                QueueItem::Skipped(priority, [from, to], reason) => {
-                    send_frame(
-                        out,
-                        self.is_msgpack,
-                        &frames::skipped(priority, from, to, reason, None),
-                    );
-                }
-                QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
-            }
+            self.handle(attached.as_ref(), message, urls, out);
         }
         self.send_ack_ping(out);
+    }
+
+    /// Handles one message from the inbox. `attached` is the receiving device on a shared
+    /// connection. The message is dropped if that device has left the connection.
+    fn handle(
+        &mut self,
+        attached: Option<&Arc<AttachedDevice>>,
+        message: ConnectionMessage,
+        urls: &PublicUrls,
+        out: &mut SendBuffer,
+    ) {
+        if attached.is_some_and(|attached| !self.is_attached(attached)) {
+            return;
+        }
+        match message {
+            ConnectionMessage::Message(message) => match attached {
+                None => self.deliver(&message, urls, out),
+                Some(attached) => self.deliver_to_attached(attached, &message, urls, out),
+            },
+            ConnectionMessage::Skipped(priority, [from, to], reason) => {
+                let device = attached.map(|attached| attached.device());
+                let frame = frames::skipped(priority, from, to, reason, device);
+                send_frame(out, self.is_msgpack, &frame);
+            }
+            ConnectionMessage::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
+        }
     }
 
     fn deliver(&mut self, message: &Message, urls: &PublicUrls, out: &mut SendBuffer) {
@@ -735,7 +750,7 @@ fn close_code(reason: CloseReason) -> CloseCode {
     }
 }
 
-impl Drop for DeviceConnection {
+impl Drop for ConnectionActor {
     fn drop(&mut self) {
         self.send_queue.close();
     }

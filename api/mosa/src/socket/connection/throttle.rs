@@ -14,7 +14,7 @@ use heliograph_cluster_api::{Accepted, NewMessage, RelayError, Session, model::D
 use heliograph_server::{Problem, TrafficDirection};
 use tokio::time::Instant;
 
-use super::DeviceConnection;
+use super::ConnectionActor;
 use crate::{
     bandwidth::device_rate,
     codes,
@@ -36,7 +36,7 @@ pub(super) struct ThrottledSend {
     pub(super) rate: u64,
 }
 
-impl DeviceConnection {
+impl ConnectionActor {
     /// Returns the number of bytes that may be transferred now, or the time at which to try again.
     pub(crate) fn available_bandwidth(
         &self,
