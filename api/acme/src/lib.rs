@@ -197,7 +197,7 @@ impl Frontend for AcmeFrontend {
         }
         let entities = context.cluster.entities.clone();
         let inner = Arc::clone(&self.0);
-        context.watch_entity(entity_id(), move || {
+        context.watch_entity("acme-reload", entity_id(), move || {
             let (inner, entities) = (Arc::clone(&inner), entities.clone());
             async move { inner.reload(&entities).await }
         });
@@ -207,7 +207,14 @@ impl Frontend for AcmeFrontend {
             directory_url: self.0.config.directory_url.clone(),
             configured_at_ms: context.cluster.env.clock.wall_ms(),
         };
-        context.spawn(async move { self.0.run_renewal(&entities, &desired).await });
+        let state = (self.0, entities, Arc::new(desired));
+        context.tasks.spawn_restarting(
+            "acme-renewal",
+            state,
+            |(inner, entities, desired)| async move {
+                inner.run_renewal(&entities, &desired).await;
+            },
+        );
     }
 }
 

@@ -66,7 +66,7 @@ impl LastBackupStore {
 /// in the cluster changes.
 pub(crate) fn spawn_metric_updater(context: &FrontendContext) {
     let entities = context.cluster.entities.clone();
-    context.watch_entity(entity_id(), move || {
+    context.watch_entity("last-backup-gauge", entity_id(), move || {
         let entities = entities.clone();
         async move {
             let last_backup = loop {

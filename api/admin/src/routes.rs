@@ -67,7 +67,7 @@ impl Frontend for AdminFrontend {
         let ca_store = Arc::new(CaStore(context.cluster.entities.clone()));
         let (audit, audit_writer) = AuditLog::new(context.cluster.entities.clone());
         let audit = Arc::new(audit);
-        context.spawn(audit_writer);
+        context.tasks.spawn_critical("audit-writer", audit_writer);
         last_backup::spawn_metric_updater(context);
         let last_backup = Arc::new(LastBackupStore(context.cluster.entities.clone()));
         let state = Arc::new(AdminState::new(self.0, Arc::clone(&context.cluster.admin)));

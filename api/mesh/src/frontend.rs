@@ -84,11 +84,13 @@ impl Frontend for MeshFrontend {
             cluster.clone(),
             PushClient::new(egress.clone()),
             config.contact.clone(),
+            context.tasks.clone(),
         ));
         let services = HttpServices::new(&config, &cluster, &plans, &push, &egress, &context.drain);
 
         let billing = config.billing.is_some().then(|| services.billing.clone());
-        context.spawn(Maintenance { cluster: cluster.clone(), billing, lease_holder_id }.run());
+        let maintenance = Maintenance { cluster: cluster.clone(), billing, lease_holder_id };
+        context.tasks.spawn_restarting("mesh-maintenance", Arc::new(maintenance), Maintenance::run);
         let dispatcher = WebhookDispatcher {
             cluster: cluster.clone(),
             plans: plans.clone(),
@@ -96,7 +98,11 @@ impl Frontend for MeshFrontend {
             push: push.clone(),
             lease_holder_id,
         };
-        context.spawn(Arc::new(dispatcher).run());
+        context.tasks.spawn_restarting(
+            "webhook-dispatcher",
+            Arc::new(dispatcher),
+            WebhookDispatcher::run,
+        );
 
         let service_node = Arc::new(ServiceNode::new(cluster.clone()));
         let registry = SessionRegistry::new(Arc::new(GatewayAuthenticator::new(

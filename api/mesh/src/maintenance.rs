@@ -42,7 +42,7 @@ pub(crate) struct Maintenance {
 
 impl Maintenance {
     /// Runs the maintenance loop. Never returns.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut reconciler = OrderReconciler::default();
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;

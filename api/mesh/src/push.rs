@@ -5,6 +5,7 @@ use std::sync::Arc;
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use heliograph_push::{InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_tasks::Supervisor;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -99,6 +100,7 @@ pub(crate) struct PushNotifier {
     contact: Option<String>,
     identity: OnceCell<VapidKey>,
     permits: Arc<Semaphore>,
+    tasks: Supervisor,
 }
 
 impl PushNotifier {
@@ -106,6 +108,7 @@ impl PushNotifier {
         cluster: Arc<ClusterClient>,
         client: PushClient,
         contact: Option<String>,
+        tasks: Supervisor,
     ) -> Self {
         Self {
             cluster,
@@ -113,6 +116,7 @@ impl PushNotifier {
             contact,
             identity: OnceCell::new(),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PUSHES)),
+            tasks,
         }
     }
 
@@ -141,7 +145,7 @@ impl PushNotifier {
     pub(crate) fn spawn_notification(self: &Arc<Self>, account_name: String) {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return };
         let notifier = Arc::clone(self);
-        tokio::spawn(async move {
+        self.tasks.spawn("mesh-push", async move {
             if let Err(problem) = notifier.send_notification(&account_name).await {
                 tracing::debug!(code = problem.code().as_str(), "failed to send push notification");
             }

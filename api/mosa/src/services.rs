@@ -52,7 +52,7 @@ pub(crate) struct Services {
 impl Services {
     /// Creates the services and starts their background tasks, which run until the server stops.
     pub(crate) fn start(config: &MosaConfig, context: &FrontendContext) -> Self {
-        let FrontendContext { cluster, drain } = context;
+        let FrontendContext { cluster, drain, tasks } = context;
         let bandwidth = Arc::new(DeviceBandwidth::new(cluster.relay.clone()));
         let attempts = Arc::new(CodeAttemptLimiter::new());
         let store = FileStore::new(cluster, config.request_timeout);
@@ -71,8 +71,16 @@ impl Services {
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
-        context.spawn(push.clone().run());
-        context.spawn(bandwidth.clone().watch_policy());
+        tasks.spawn_restarting(
+            "mosa-push-dispatcher",
+            (push.clone(), tasks.clone()),
+            |(push, tasks)| push.run(tasks),
+        );
+        tasks.spawn_restarting(
+            "bandwidth-policy",
+            bandwidth.clone(),
+            DeviceBandwidth::watch_policy,
+        );
 
         Self {
             status: StatusService::new(cluster, config, &urls, drain).into(),
@@ -107,11 +115,11 @@ fn watch_entity_lists(
     upload_matcher: Arc<UploadMatcher>,
     takeovers: Arc<TakeoverService>,
 ) {
-    context.watch_entity(files::sender_list_entity(), move || {
+    context.watch_entity("upload-senders", files::sender_list_entity(), move || {
         let upload_matcher = Arc::clone(&upload_matcher);
         async move { upload_matcher.refresh_senders().await }
     });
-    context.watch_entity(takeover_requests::list_entity(), move || {
+    context.watch_entity("takeover-gauge", takeover_requests::list_entity(), move || {
         let takeovers = Arc::clone(&takeovers);
         async move { takeovers.update_takeover_gauge().await }
     });

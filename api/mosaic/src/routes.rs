@@ -129,19 +129,26 @@ fn spawn_tasks(
     services: &Services,
     key_ready: CancellationToken,
 ) {
-    context.spawn(Arc::clone(&services.publisher).run());
-    context.spawn(load_server_key(Arc::clone(&services.identity), key_ready));
+    let tasks = &context.tasks;
+    if services.publisher.is_enabled() {
+        tasks.spawn_restarting("dht-publisher", Arc::clone(&services.publisher), |dht| dht.run());
+    }
+    tasks.spawn_critical("mosaic-key", load_server_key(Arc::clone(&services.identity), key_ready));
     let storage = Arc::clone(&services.storage);
-    context.spawn(Arc::clone(&storage).monitor_disk(context.cluster.alarms.clone()));
-    context.watch_entity(ledger_entity(), move || {
+    let state = (Arc::clone(&storage), context.cluster.alarms.clone());
+    tasks.spawn_restarting("mosaic-disk", state, |(storage, alarms)| storage.monitor_disk(alarms));
+    context.watch_entity("mosaic-anonymous-gauge", ledger_entity(), move || {
         let storage = Arc::clone(&storage);
         async move { storage.update_anonymous_gauge().await }
     });
     if config.inbox == InboxPolicy::Moderated {
-        context.spawn(Arc::clone(&services.approvals).run_unapproved_gauge());
+        let approvals = Arc::clone(&services.approvals);
+        tasks.spawn_restarting("mosaic-unapproved-gauge", approvals, |approvals| {
+            approvals.run_unapproved_gauge()
+        });
     }
     let blocklist = Arc::clone(&services.blocklist);
-    context.watch_entity(moderation_entity(), move || {
+    context.watch_entity("mosaic-blocklist", moderation_entity(), move || {
         let blocklist = Arc::clone(&blocklist);
         async move { blocklist.reload().await }
     });

@@ -6,6 +6,7 @@ use heliograph_cluster_api::{
     Cluster,
     entities::{EntityHandler, EntityId},
 };
+use heliograph_tasks::Supervisor;
 
 use crate::{ServerBuilder, connection::drain::DrainController};
 
@@ -39,24 +40,21 @@ pub struct FrontendContext {
     pub cluster: Cluster,
     /// Signals when client connections must close for a drain or shutdown.
     pub drain: Arc<DrainController>,
+    /// Supervisor for background tasks, which are canceled when the server shuts down.
+    pub tasks: Supervisor,
 }
 
 impl FrontendContext {
-    /// Spawns a background task that is canceled when the server shuts down.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let shutdown = self.drain.shutdown();
-        tokio::spawn(async move { shutdown.run_until_cancelled(task).await });
-    }
-
     /// Calls `on_change` once at the start, and again after every change to the replicated rows of
-    /// `entity`. Stops when the server shuts down.
+    /// `entity`. The task has the given name and restarts after a panic.
     pub fn watch_entity<F: Future<Output = ()> + Send>(
         &self,
+        name: &'static str,
         entity: EntityId,
-        on_change: impl Fn() -> F + Send + 'static,
+        on_change: impl Fn() -> F + Clone + Send + 'static,
     ) {
-        let entities = self.cluster.entities.clone();
-        self.spawn(async move {
+        let state = (self.cluster.entities.clone(), entity, on_change);
+        self.tasks.spawn_restarting(name, state, |(entities, entity, on_change)| async move {
             loop {
                 match entities.watch(&entity) {
                     Ok(mut watch) => loop {

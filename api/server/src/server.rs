@@ -59,7 +59,8 @@ impl Server {
         shutdown: CancellationToken,
     ) -> Result<Self, ServerStartError> {
         let (drain, relay) = (DrainController::new(shutdown), Arc::clone(&cluster.relay));
-        let context = FrontendContext { cluster, drain: Arc::clone(&drain) };
+        let context =
+            FrontendContext { cluster, drain: Arc::clone(&drain), tasks: drain.tasks.clone() };
         let mut registrations = Registrations::default();
         registrations.frontend_cpu_percent = config.client.limits.frontend_cpu_percent;
         for frontend in frontends {
@@ -184,6 +185,12 @@ impl Server {
     /// Cancels a drain that was started by [`Server::start_drain`].
     pub fn cancel_drain(&self) {
         self.drain.cancel();
+    }
+
+    /// Waits until an accept loop or a critical task of a frontend fails, and returns the task's
+    /// name. The node must then shut down.
+    pub async fn failed(&self) -> &'static str {
+        self.drain.tasks.failed().await
     }
 
     /// Waits for shutdown, then for all connections to close. Connections that remain after the

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    ConnectionHost, FastRng, Protocol, SendBuffer, WebSocketConfig, buffer_pool,
+    Cleanup, ConnectionHost, FastRng, Protocol, SendBuffer, WebSocketConfig, buffer_pool,
     codec::{CloseCode, DecodeEvent, Decoder, EndpointRole, Flow, ProtocolError},
     metrics::{self, CLOSES},
 };
@@ -84,6 +84,10 @@ pub struct WebSocketConnection<S, H> {
     missed_pings: u8,
     drain_state: DrainState,
     timer: Pin<Box<Sleep>>,
+    /// The future that [`Protocol::on_closed`] returned, until it completes.
+    cleanup: Option<Cleanup>,
+    /// Whether the socket is no longer used.
+    has_ended: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S, H> {
@@ -117,6 +121,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             missed_pings: 0,
             drain_state: DrainState::NotDraining,
             timer: Box::pin(sleep_until(next_ping_at)),
+            cleanup: None,
+            has_ended: false,
         }
     }
 
@@ -418,7 +424,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     /// on the application protocol and drops the protocol.
     fn end_protocol(&mut self, state: State) {
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
-            protocol.on_closed();
+            self.cleanup = protocol.on_closed();
         }
     }
 
@@ -524,12 +530,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost + Unpin> Future
         let this = self.get_mut();
         // An I/O error means that the peer disconnected without a Close frame. Ignore the error,
         // because the connection ends either way.
-        let _ = ready!(this.poll_connection(cx));
-        if matches!(this.state, State::Open(_)) {
+        this.has_ended = this.has_ended || this.poll_connection(cx).is_ready();
+        if this.has_ended && matches!(this.state, State::Open(_)) {
             counter!(CLOSES, "code" => "none").increment(1);
             this.end_protocol(State::Closed { deadline: Instant::now() });
         }
-        Poll::Ready(())
+        if let Some(cleanup) = &mut this.cleanup {
+            ready!(cleanup.as_mut().poll(cx));
+            this.cleanup = None;
+        }
+        if this.has_ended { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 

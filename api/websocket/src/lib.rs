@@ -49,7 +49,7 @@ use sha1::{Digest as _, Sha1};
 pub use buffer_pool::{return_write_buffer, take_write_buffer, with_read_buffer};
 pub use config::WebSocketConfig;
 pub use connection::WebSocketConnection;
-pub use protocol::{ConnectionHost, Protocol};
+pub use protocol::{Cleanup, ConnectionHost, Protocol};
 pub use rng::FastRng;
 pub use send_buffer::SendBuffer;
 pub use tunnel::{MessageLenFn, Tunnel};

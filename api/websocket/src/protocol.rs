@@ -1,6 +1,9 @@
 //! Traits that connect a WebSocket to its application protocol and to the node that hosts it.
 
-use std::task::{Context, Poll};
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
 
 use tokio::time::Instant;
 
@@ -8,6 +11,9 @@ use crate::{
     FastRng, SendBuffer,
     codec::{CloseCode, Flow},
 };
+
+/// Work that a [`Protocol`] must finish after its connection has closed.
+pub type Cleanup = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// An application protocol that handles the messages of one WebSocket connection.
 pub trait Protocol: Send {
@@ -84,9 +90,11 @@ pub trait Protocol: Send {
         out.close(CloseCode::Restart);
     }
 
-    /// Called when no more messages will be received. The protocol may still finish processing
-    /// earlier messages.
-    fn on_closed(self: Box<Self>) {}
+    /// Called when no more messages will be received. May return a future that finishes processing
+    /// earlier messages. The connection's task runs that future before it ends.
+    fn on_closed(self: Box<Self>) -> Option<Cleanup> {
+        None
+    }
 }
 
 /// The services that the server provides to a WebSocket connection: reserving memory, and signaling

@@ -11,7 +11,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
 
 use crate::{
-    Protocol, SendBuffer,
+    Cleanup, Protocol, SendBuffer,
     codec::{CloseCode, Flow},
 };
 
@@ -145,11 +145,11 @@ impl Protocol for Tunnel {
         }
     }
 
-    fn on_closed(self: Box<Self>) {
+    fn on_closed(self: Box<Self>) -> Option<Cleanup> {
         let Self { task: Some(task), pipe, input, drains_input_on_close: true, .. } = *self else {
-            return;
+            return None;
         };
-        tokio::spawn(async move {
+        Some(Box::pin(async move {
             let (mut output, mut writer) = tokio::io::split(pipe);
             let write_input = async {
                 writer.write_all(&input).await?;
@@ -159,6 +159,6 @@ impl Protocol for Tunnel {
             // Pass the remaining input to the stream handler and discard its output. Ignore I/O
             // errors, because the handler may exit without reading all input.
             let _ = tokio::join!(task, write_input, tokio::io::copy(&mut output, &mut sink));
-        });
+        }))
     }
 }

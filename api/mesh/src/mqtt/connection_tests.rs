@@ -268,7 +268,7 @@ async fn publishes_sent_before_connection_loss_are_processed() {
         MemoryBudget::standalone(1 << 20).reservation(),
     );
     tunnel.on_binary(&bytes, &mut SendBuffer::default(), &mut Context::from_waker(Waker::noop()));
-    Box::new(tunnel).on_closed();
+    tokio::spawn(Box::new(tunnel).on_closed().expect("the tunnel should drain its input"));
     harness.expect_all_publishes(own_envelope.len()).await;
 }
 

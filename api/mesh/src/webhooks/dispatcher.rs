@@ -7,6 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_egress::{EgressClient, RequestLimits};
+use heliograph_tasks::Supervisor;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use metrics::counter;
@@ -98,19 +99,20 @@ impl WebhookDispatcher {
 
     /// Spawns the worker for one webhook. Dropping the returned guard stops it.
     fn spawn_worker(self: &Arc<Self>, id: String, account_name: String) -> DropGuard {
-        let (dispatcher, cancel) = (Arc::clone(self), CancellationToken::new());
-        let guard = cancel.clone().drop_guard();
-        tokio::spawn(async move {
-            let worker = async {
+        let (cancel, state) = (CancellationToken::new(), (Arc::clone(self), id, account_name));
+        let tasks = Supervisor::new(cancel.clone());
+        tasks.spawn_restarting(
+            "webhook-worker",
+            state,
+            |(dispatcher, id, account_name)| async move {
                 loop {
                     let Err(error) = dispatcher.run_worker(&id, &account_name).await;
                     tracing::debug!(%error, "webhook worker cannot reach cluster, retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-            };
-            cancel.run_until_cancelled(worker).await;
-        });
-        guard
+            },
+        );
+        cancel.drop_guard()
     }
 
     /// Delivers the events of one webhook. Returns only if a cluster request fails. The function

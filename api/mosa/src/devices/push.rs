@@ -14,6 +14,7 @@ use heliograph_push::{
     VapidKey,
 };
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_tasks::Supervisor;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -181,14 +182,14 @@ impl PushService {
     }
 
     /// Sends a push notification to each device that this node is asked to wake. Never returns.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
         loop {
             let device = self.relay.next_device_to_wake().await;
             if !self.relay.client_policy().push_enabled {
                 continue;
             }
             let notifier = Arc::clone(&self);
-            tokio::spawn(async move { notifier.notify_with_retries(&device).await });
+            tasks.spawn("mosa-push", async move { notifier.notify_with_retries(&device).await });
         }
     }
 

@@ -15,6 +15,7 @@ use heliograph_cluster_api::{
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
 use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
+use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -84,6 +85,9 @@ pub(crate) struct FileStore {
     pub(crate) step_timeout: Duration,
     pub(crate) blob_list_cache: Arc<BlobListCache>,
     pub(crate) lost_chunks: Arc<LostChunks>,
+    /// Work that outlives its request. It ends by its own deadlines and is never canceled, because
+    /// requests in flight must still finish while the server shuts down.
+    pub(crate) tasks: Supervisor,
 }
 
 /// Cache that maps each recently downloaded file to the blobs that hold its data. The key is
@@ -140,6 +144,7 @@ impl FileStore {
             step_timeout,
             blob_list_cache: Arc::default(),
             lost_chunks: Arc::default(),
+            tasks: Supervisor::default(),
         }
     }
 
@@ -180,7 +185,7 @@ impl FileStore {
         reservation: MemoryReservation,
     ) -> Result<UploadProgress, Problem> {
         let store = self.clone();
-        let task = tokio::spawn(async move {
+        let task = self.tasks.spawn("store-chunk", async move {
             let sender = incoming.sender.clone();
             let progress = store.persist_chunk(&file, incoming, data.into()).await?;
             drop(reservation);
@@ -192,7 +197,7 @@ impl FileStore {
             }
             Ok(progress)
         });
-        task.await.unwrap_or_else(|_panicked| Err(codes::INTERNAL.into()))
+        task.await.ok().flatten().unwrap_or_else(|| Err(codes::INTERNAL.into()))
     }
 
     async fn persist_chunk(
@@ -557,6 +562,7 @@ mod tests {
                 step_timeout: HOUR,
                 blob_list_cache: Arc::default(),
                 lost_chunks: Arc::default(),
+                tasks: Supervisor::default(),
             };
             Self { store, blobs, relay }
         }

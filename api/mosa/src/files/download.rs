@@ -342,8 +342,8 @@ impl Drop for Download {
             // If recording the download fails, the file is kept until its normal expiry.
             let _ = store.entities.transact(&entity, idempotency_key, deadline, op).await;
         };
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(record_progress);
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.store.tasks.spawn("record-download", record_progress);
         }
     }
 }

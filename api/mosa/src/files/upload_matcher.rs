@@ -20,6 +20,7 @@ use heliograph_cluster_api::{
     model::{DeviceId, MessageId},
 };
 use heliograph_server::Problem;
+use heliograph_tasks::catch_panic;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinSet, time::Instant};
 
@@ -91,7 +92,14 @@ impl PendingMatches {
         }
         let notify = Arc::<Notify>::default();
         pending.insert(sender.clone(), ([message].into(), Arc::clone(&notify)));
-        tokio::spawn(Arc::clone(self).process_sender(store.clone(), sender.clone(), notify));
+        let (this, sender) = (Arc::clone(self), sender.clone());
+        let matching = Arc::clone(self).process_sender(store.clone(), sender.clone(), notify);
+        store.tasks.spawn("match-uploads", async move {
+            if catch_panic("match-uploads", matching).await.is_none() {
+                // Remove the sender's queue, so that the sender's next message starts a new task.
+                this.0.lock().remove(&sender);
+            }
+        });
     }
 
     async fn process_sender(
@@ -128,9 +136,9 @@ impl PendingMatches {
                     tasks.join_next().await;
                 }
                 let store = store.clone();
-                tasks.spawn(async move {
+                tasks.spawn(catch_panic("assign-recipients", async move {
                     retry_with_backoff(|| store.assign_recipients(&file, &recipients)).await
-                });
+                }));
             }
         }
     }

@@ -179,11 +179,13 @@ impl DhtPublisher {
             .await?)
     }
 
-    /// Publishes due DHT entries. Returns immediately if the DHT is disabled, and otherwise never.
+    /// Returns `true` if the DHT is enabled in the configuration.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.dht.is_enabled()
+    }
+
+    /// Publishes due DHT entries. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        if !self.dht.is_enabled() {
-            return;
-        }
         loop {
             let tick = async {
                 if !self.urls.is_empty() {

@@ -5,6 +5,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use heliograph_server::{ConnectionContext, Io, QuicConnection};
+use heliograph_tasks::catch_panic;
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -56,7 +57,8 @@ pub(crate) async fn serve_quic(
             stream = quic.accept_bi() => {
                 let Some(stream) = stream else { return };
                 let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&handlers), IO_TIMEOUT);
-                streams.spawn(handlers.cpu.limit(client.addr, Box::pin(task)));
+                let task = handlers.cpu.limit(client.addr, Box::pin(task));
+                streams.spawn(catch_panic("mosaic-stream", task));
             }
             () = sleep(IDLE_TIMEOUT), if streams.is_empty() => break,
         }

@@ -8,6 +8,7 @@ use heliograph_mosaic_wire::{
     Filter, HEADER_BYTES, MessageHeader, MosaicMessage, QueryId, ResultCode, VERSION,
 };
 use heliograph_server::{CpuBudget, Io, MemoryReservation};
+use heliograph_tasks::catch_panic;
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncReadExt as _,
@@ -375,7 +376,14 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        self.subscription_tasks.spawn(self.handlers.cpu.limit(self.client.addr, Box::pin(task)));
+        let task = self.handlers.cpu.limit(self.client.addr, Box::pin(task));
+        let broken = self.writer.broken.clone();
+        self.subscription_tasks.spawn(async move {
+            if catch_panic("mosaic-subscription", task).await.is_none() {
+                // Close the stream, because the client would wait for records forever.
+                broken.cancel();
+            }
+        });
         Ok(())
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use heliograph_tasks::Supervisor;
 use heliograph_websocket::FastRng;
 use parking_lot::{Mutex, RwLock};
 use rustls_pki_types::CertificateDer;
@@ -148,6 +149,8 @@ pub struct DrainController {
     /// not ready before the node stops.
     pub(crate) probers: ReadinessProbers,
     connections: TaskTracker,
+    /// The accept loops and the frontends' background tasks, which end at shutdown.
+    pub(crate) tasks: Supervisor,
 }
 
 impl DrainController {
@@ -155,6 +158,7 @@ impl DrainController {
     pub(crate) fn new(shutdown: CancellationToken) -> Arc<Self> {
         let current = RwLock::new(DrainRound::new(&shutdown));
         Arc::new(Self {
+            tasks: Supervisor::new(shutdown.clone()),
             shutdown,
             current,
             probers: ReadinessProbers::default(),

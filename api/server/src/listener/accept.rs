@@ -61,7 +61,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
-/// Accepts TCP connections until the server shuts down.
+/// Accepts TCP connections until its task is canceled.
 pub(crate) struct AcceptLoop {
     pub(crate) socket: TcpListener,
     pub(crate) shared: Arc<Shared>,
@@ -79,14 +79,7 @@ impl AcceptLoop {
         let overflow = Arc::new(OverflowPool::default());
         let mut backoff = INITIAL_ACCEPT_BACKOFF;
         loop {
-            let accepted = tokio::select! {
-                // Check for shutdown before accepting, so that a steady stream of new connections
-                // cannot delay the shutdown.
-                biased;
-                () = self.shared.shutdown.cancelled() => break,
-                accepted = self.socket.accept() => accepted,
-            };
-            match accepted {
+            match self.socket.accept().await {
                 Ok((tcp, peer)) => {
                     backoff = INITIAL_ACCEPT_BACKOFF;
                     let address = peer.ip();

@@ -105,10 +105,11 @@ impl QuicListener {
         };
         let listener = accept_loop(endpoint.clone(), Arc::new(shared), connections.clone());
         let cert_ready = security.cert_ready();
-        connections.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+        let accept = connections.track_future(async move {
             cert_ready.cancelled().await;
             listener.await;
-        }));
+        });
+        drain.tasks.spawn_permanent("quic-accept", accept);
         let drain_timeout = state.limits.drain_timeout;
         Ok(Self { endpoint, protocols, connections, shutdown, kill, drain_timeout })
     }

@@ -97,10 +97,11 @@ impl ListenerHandle {
             connections: connections.clone(),
         };
         let cert_ready = security.cert_ready();
-        connections.spawn(async move {
-            listener.shared.shutdown.run_until_cancelled(cert_ready.cancelled()).await;
+        let accept = connections.track_future(async move {
+            cert_ready.cancelled().await;
             listener.run().await;
         });
+        drain.tasks.spawn_permanent("tcp-accept", accept);
         tracing::info!(%local_addr, tls = tls.is_some(), "{name} open");
         let drain_timeout = state.limits.drain_timeout;
         Ok(Self { local_addr, connections, kill, shutdown, tls, protocols, drain_timeout })

@@ -4,6 +4,7 @@
 
 mod echo;
 mod limits;
+mod supervision;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 

@@ -17,7 +17,7 @@ use heliograph_mesh_wire::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::mpsc,
-    task::JoinHandle,
+    task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
 
@@ -91,7 +91,7 @@ pub(crate) struct RadioCommand {
 pub(crate) struct RadioHandle {
     pub(crate) events: mpsc::Receiver<RadioEvent>,
     pub(crate) commands: mpsc::Sender<RadioCommand>,
-    task: JoinHandle<()>,
+    task: JoinSet<()>,
 }
 
 impl RadioHandle {
@@ -105,17 +105,21 @@ impl RadioHandle {
             commands: commands_rx,
             log: ThrottledLog::default(),
         };
-        let task = tokio::spawn(async { drop(radio_task.run().await) });
+        let mut task = JoinSet::new();
+        task.spawn(async { drop(radio_task.run().await) });
         Self { events, commands, task }
     }
 
     /// Disconnects from the radio and stops the radio task.
+    ///
+    /// # Panics
+    /// Resumes a panic of the radio task, so that the bridge exits with an error.
     pub(crate) async fn shutdown(self) {
         let Self { events, commands, task } = self;
         drop((events, commands));
         // The task exits when its channels close. Limit the wait in case a write to the radio is
         // blocked.
-        let _ = timeout(Duration::from_secs(1), task).await;
+        let _ = timeout(Duration::from_secs(1), task.join_all()).await;
     }
 }
 
