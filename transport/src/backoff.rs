@@ -2,39 +2,38 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use rand::Rng;
 
-/// The delay before the first attempt to reconnect to a peer. It is short because a restarted
-/// process listens again within 50 ms, and a failed attempt costs little.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-
-/// Maximum backoff. With 2 s, a node that returns after a long outage reconnects within the time of
-/// one election.
+/// Maximum delay, including jitter. With 2 s, a node that returns after a long outage reconnects
+/// within the time of one election.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Exponential backoff for connection attempts. Each delay is randomly reduced by up to half, so
-/// that several nodes do not reconnect to a peer at the same moment.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Backoff {
-    attempts: u32,
-}
+/// Delays between attempts to connect to a peer. Jitter adds up to 100%, so that several nodes do
+/// not reconnect at the same moment. The first delay is short because a restarted process listens
+/// again within 50 ms, and a failed attempt costs little.
+const POLICY: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(25))
+    .with_max_delay(Duration::from_secs(1))
+    .with_jitter()
+    .without_max_times();
+
+/// The backoff of the connection attempts to one peer. It starts with the first failure.
+#[derive(Debug, Default)]
+pub(crate) struct Backoff(Option<ExponentialBackoff>);
 
 impl Backoff {
     /// Returns the delay before the next attempt.
     pub(crate) fn next_delay(&mut self, rng: &mut impl Rng) -> Duration {
-        // Double the delay at most 6 times, because 2^6 × 50 ms already exceeds the maximum
-        // backoff.
-        let doubled = INITIAL_BACKOFF * 2u32.pow(self.attempts.min(6));
-        self.attempts = self.attempts.saturating_add(1);
-        let ceiling = doubled.min(MAX_BACKOFF);
-        rng.random_range(ceiling / 2..=ceiling)
+        let delays = self.0.get_or_insert_with(|| POLICY.with_jitter_seed(rng.random()).build());
+        delays.next().expect("the backoff has no attempt limit")
     }
 
     /// Records that a connection has closed after being open for `uptime`. If `uptime` is longer
     /// than the maximum backoff, the next delay starts from the initial value again.
     pub(crate) fn on_disconnect(&mut self, uptime: Duration) {
         if uptime > MAX_BACKOFF {
-            self.attempts = 0;
+            self.0 = None;
         }
     }
 }
@@ -70,6 +69,6 @@ mod tests {
         backoff.on_disconnect(Duration::from_millis(10));
         assert!(backoff.next_delay(&mut rng) >= MAX_BACKOFF / 2);
         backoff.on_disconnect(MAX_BACKOFF * 2);
-        assert!(backoff.next_delay(&mut rng) <= INITIAL_BACKOFF);
+        assert!(backoff.next_delay(&mut rng) <= Duration::from_millis(50));
     }
 }

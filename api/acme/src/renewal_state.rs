@@ -2,6 +2,7 @@
 
 use std::{fmt, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
     time_until,
@@ -12,6 +13,11 @@ use serde::{Deserialize, Serialize};
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(2 * 60);
 /// Maximum backoff between attempts to order a certificate.
 const MAX_BACKOFF: Duration = Duration::from_secs(12 * 60 * 60);
+/// Lease durations of consecutive attempts to order a certificate.
+const LEASE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(LEASE_DURATION)
+    .with_max_delay(MAX_BACKOFF)
+    .without_max_times();
 
 const CERTIFICATES: EntityKind = EntityKind(8);
 const ACCOUNT_KEY: &str = "account";
@@ -148,7 +154,7 @@ pub(crate) fn acquire_lease(
     if wait_ms == 0 {
         let RenewalLease { attempts, .. } = txn.get(LEASE_KEY)?.unwrap_or_default();
         // Back off exponentially, because CAs block accounts that fail too often within an hour.
-        let backoff = LEASE_DURATION.saturating_mul(1 << attempts.min(16)).min(MAX_BACKOFF);
+        let backoff = LEASE_BACKOFF.build().nth(attempts as usize).unwrap_or(MAX_BACKOFF);
         let expires_at_ms = txn.now()?.saturating_add(backoff.as_millis() as u64);
         txn.put(LEASE_KEY, &RenewalLease { expires_at_ms, attempts: attempts + 1 });
     }

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use heliograph_websocket::FastRng;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{Client, ClientError, OutgoingMessage, SendReceipt};
 
-/// The first delay before retrying a request that has failed on every server URL. For comparison, a
-/// Raft leader election takes 2 to 4 s.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Delays before retrying a request that has failed on every server URL. Jitter adds up to 100%.
+/// For comparison, a Raft leader election takes 2 to 4 s.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(25))
+    .with_max_delay(Duration::from_secs(1))
+    .with_jitter()
+    .without_max_times();
 
 /// Sends `message` using [`retry_with_failover`]. Every attempt uses the same message id, so the
 /// message is accepted only once.
@@ -45,8 +48,7 @@ where
     F: Future<Output = Result<T, ClientError>>,
 {
     assert!(!clients.is_empty(), "at least one client is required");
-    let mut entropy = FastRng::from_os_rng();
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = BACKOFF.build();
     let mut last_error = ClientError::Timeout;
     for attempt in 0usize.. {
         let client = &clients[attempt % clients.len()];
@@ -62,13 +64,12 @@ where
         if retry_after.is_none() && (attempt + 1) % clients.len() != 0 {
             continue;
         }
-        let jitter = entropy.next_in_range(50, 100) as u32;
-        let retry_at = Instant::now() + retry_after.unwrap_or(backoff * jitter / 100);
+        let Some(delay) = retry_after.or_else(|| backoff.next()) else { break };
+        let retry_at = Instant::now() + delay;
         if retry_at >= deadline {
             break;
         }
         sleep_until(retry_at).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
     Err(last_error)
 }

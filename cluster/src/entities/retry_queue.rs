@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use tokio::time::Instant;
 
 use crate::{machine::EntityAddress, model::ShardId};
@@ -14,11 +15,13 @@ use crate::{machine::EntityAddress, model::ShardId};
 /// Maximum number of concurrent jobs per shard that deliver entity messages. These jobs mostly wait
 /// for a Raft commit, and concurrent jobs share one log entry.
 const MAX_JOBS_PER_SHARD: usize = 64;
-/// Base delay before retrying a failed delivery of entity messages. The delay doubles with each
-/// failure.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum delay before retrying a failed delivery of entity messages.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Delays before retrying a failed delivery of entity messages, indexed by the number of failures.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(MAX_BACKOFF)
+    .without_max_times();
 
 /// Delay before a shard is searched for entity messages again, if its leader lease was not valid.
 /// The lease is not valid if no quorum responded within the last second.
@@ -111,7 +114,7 @@ impl RetryQueue {
     pub(super) fn finish(&mut self, job: &DispatchJob, outcome: JobOutcome, now: Instant) {
         self.running.remove(job);
         if let JobOutcome::Failed(failures) = outcome {
-            let backoff = INITIAL_BACKOFF.saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
+            let backoff = BACKOFF.build().nth(failures as usize).unwrap_or(MAX_BACKOFF);
             self.backoffs.insert(job.clone(), (failures, Some(now + backoff)));
         }
     }

@@ -1,7 +1,7 @@
 //! The async runtime for openraft: Tokio with seedable randomness, coalesced timers, and watch
 //! channels that wake receivers in a fixed order.
 
-use std::{cell::Cell, convert::Infallible, future::Future, sync::LazyLock, time::Duration};
+use std::{cell::RefCell, convert::Infallible, future::Future, sync::LazyLock, time::Duration};
 
 use openraft::{AsyncRuntime, Instant as _, OptionalSend};
 use openraft_rt::{
@@ -9,18 +9,20 @@ use openraft_rt::{
     watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender},
 };
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
-use rand::RngCore;
+use rand::RngCore as _;
+use rand_core::{Rng as _, SeedableRng as _};
+use rand_xoshiro::SplitMix64;
 
 use crate::watch::{Receiver, Ref, Sender};
 
 thread_local! {
-    /// The state of this thread's seeded random number generator. `None` outside simulations.
-    static SEED: Cell<Option<u64>> = const { Cell::new(None) };
+    /// This thread's seeded random number generator. `None` outside simulations.
+    static SEEDED_RNG: RefCell<Option<SplitMix64>> = const { RefCell::new(None) };
 }
 
 /// Seeds the random number generator that Raft uses on this thread, for deterministic simulations.
 pub(crate) fn seed_thread_rng(seed: u64) {
-    SEED.set(Some(seed));
+    SEEDED_RNG.set(Some(SplitMix64::seed_from_u64(seed)));
 }
 
 /// The random number generator for election timeouts. Uses the seeded generator in simulations, and
@@ -30,14 +32,8 @@ pub(crate) struct RaftRng;
 
 impl RaftRng {
     fn next(&self) -> u64 {
-        let Some(state) = SEED.get() else { return rand::rng().next_u64() };
-        // Generate the next number with the SplitMix64 algorithm (Steele, Lea, Flood 2014), which
-        // has its full period for any seed.
-        let state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        SEED.set(Some(state));
-        let mixed = (state ^ (state >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
+        let seeded = SEEDED_RNG.with_borrow_mut(|rng| rng.as_mut().map(SplitMix64::next_u64));
+        seeded.unwrap_or_else(|| rand::rng().next_u64())
     }
 }
 
@@ -91,7 +87,7 @@ static TIMER_ORIGIN: LazyLock<TokioInstant> = LazyLock::new(TokioInstant::now);
 /// Returns an instant in the past if `deadline` is less than [`MIN_SLEEP`] away. Returns `deadline`
 /// unchanged in simulations, because each simulation has its own clock.
 fn coalesce_deadline(deadline: TokioInstant) -> TokioInstant {
-    if SEED.get().is_some() || deadline < *TIMER_ORIGIN {
+    if SEEDED_RNG.with_borrow(Option::is_some) || deadline < *TIMER_ORIGIN {
         return deadline;
     }
     if deadline.saturating_duration_since(TokioInstant::now()) < MIN_SLEEP {

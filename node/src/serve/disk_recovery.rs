@@ -16,6 +16,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 
 use super::systemd;
 use crate::{
@@ -23,12 +24,15 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// Delay between a disk failure and the first test of whether the disk works again. It is long
-/// enough for a temporary error to end, such as a failover of network storage.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum delay between tests of a failed disk. It limits how long the node takes to notice that
-/// the disk works again.
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Delays between tests of a failed disk. The first delay is long enough for a temporary error to
+/// end, such as a failover of network storage. The maximum limits how long the node takes to notice
+/// that the disk works again. Jitter adds up to 100%, so that nodes on shared storage do not all
+/// restart at once.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(700))
+    .with_max_delay(Duration::from_secs(20))
+    .with_jitter()
+    .without_max_times();
 /// The node counts how many times in a row it has restarted after a disk failure. The count returns
 /// to zero when the process has run for this long.
 const RESTART_COUNT_RESET_AFTER: Duration = Duration::from_secs(600);
@@ -90,7 +94,7 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
 pub(super) struct DiskProbe {
     dir: PathBuf,
     min_free_bytes: u64,
-    backoff: Duration,
+    attempts: u32,
 }
 
 impl DiskProbe {
@@ -102,20 +106,15 @@ impl DiskProbe {
         Self {
             dir: config.node.data_dir.clone(),
             min_free_bytes: storage.min_free_disk.bytes().max(segments),
-            backoff: (INITIAL_BACKOFF * 2_u32.saturating_pow(attempts.min(16))).min(MAX_BACKOFF),
+            attempts,
         }
     }
 
     /// Waits until the disk has enough free space and a file can be written, synced and read back.
-    pub(super) async fn wait_until_healthy(mut self) {
+    pub(super) async fn wait_until_healthy(self) {
         let mut last_logged = None;
-        loop {
-            // Add jitter so that nodes on shared storage do not all restart at once.
-            let mut jitter = [0];
-            getrandom::fill(&mut jitter)
-                .expect("the OS random number generator is available after boot");
-            let jitter = 0.5 + f64::from(jitter[0]) / 256.0;
-            tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
+        for delay in BACKOFF.build().skip(self.attempts as usize) {
+            tokio::time::sleep(delay).await;
             let probe = self.clone();
             let result = tokio::task::spawn_blocking(move || probe.check()).await;
             let error = match result {
@@ -128,7 +127,6 @@ impl DiskProbe {
                 tracing::warn!(%error, dir = %self.dir.display(), "disk is still unhealthy");
                 last_logged = Some(error);
             }
-            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -191,7 +189,7 @@ mod tests {
     use super::*;
 
     fn probe(dir: &Path, min_free_bytes: u64) -> DiskProbe {
-        DiskProbe { dir: dir.to_owned(), min_free_bytes, backoff: INITIAL_BACKOFF }
+        DiskProbe { dir: dir.to_owned(), min_free_bytes, attempts: 0 }
     }
 
     #[test]

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use bytes::Bytes;
-use heliograph_websocket::{FastRng, codec::CloseCode};
+use heliograph_websocket::codec::CloseCode;
 use http::{Uri, uri::Scheme};
 use serde_json::{Value, json};
 use tokio::{
@@ -21,10 +22,12 @@ use crate::{
     },
 };
 
-/// The first delay between attempts to reconnect a WebSocket. The actual delay is shortened by a
-/// random amount.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Delays between attempts to reconnect a WebSocket. Jitter adds up to 100%.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(25))
+    .with_max_delay(Duration::from_millis(500))
+    .with_jitter()
+    .without_max_times();
 
 /// The background task that runs a client's WebSocket connection, and reconnects when the connected
 /// node shuts down.
@@ -157,25 +160,24 @@ impl Reconnector {
 struct RetryState {
     hint: Option<ResumeHint>,
     deadline: Instant,
-    backoff: Duration,
-    entropy: FastRng,
+    next_delay: Duration,
+    backoff: ExponentialBackoff,
 }
 
 impl RetryState {
     fn new(hint: Option<ResumeHint>, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
-        Self { hint, deadline, backoff: Duration::ZERO, entropy: FastRng::from_os_rng() }
+        Self { hint, deadline, next_delay: Duration::ZERO, backoff: BACKOFF.build() }
     }
 
     /// Waits before the next attempt to reconnect. The first attempt has no delay. Returns `None`
     /// if the wait would end after the deadline for reconnecting.
     async fn backoff(&mut self) -> Option<()> {
-        if Instant::now() + self.backoff >= self.deadline {
+        if Instant::now() + self.next_delay >= self.deadline {
             return None;
         }
-        let percent = u32::try_from(self.entropy.next_in_range(50, 100)).unwrap_or(100);
-        sleep(self.backoff * percent / 100).await;
-        self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
+        sleep(self.next_delay).await;
+        self.next_delay = self.backoff.next()?;
         Some(())
     }
 }

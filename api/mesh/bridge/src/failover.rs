@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use crate::random_u32;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 
-/// Initial delay between connection attempts. The delay doubles with each further round of
-/// failures.
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Delays between connection attempts. The delay doubles with each round of failures. Jitter adds up
+/// to 100%, so that bridges do not all reconnect at once.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(500))
+    .with_max_delay(Duration::from_secs(30))
+    .with_jitter()
+    .without_max_times();
 /// A connection that stays up for this long resets the backoff.
 const STABLE_THRESHOLD: Duration = Duration::from_secs(60);
 
@@ -32,22 +35,17 @@ impl Failover {
 
     /// Records that a connection failed after `uptime`, and returns the delay before the next
     /// attempt.
-    ///
-    /// The delay is randomized to between 50% and 100% of the backoff, so that bridges do not all
-    /// reconnect at once.
     pub(crate) fn on_failure(&mut self, uptime: Duration) -> Duration {
-        self.next_backoff(uptime).mul_f64(0.5 + 0.5 * f64::from(random_u32()) / f64::from(u32::MAX))
-    }
-
-    /// Advances to the next endpoint and returns the backoff without jitter.
-    fn next_backoff(&mut self, uptime: Duration) -> Duration {
         self.failures =
             if uptime >= STABLE_THRESHOLD { 1 } else { self.failures.saturating_add(1) };
         self.current = (self.current + 1) % self.endpoint_count;
         // Increase the backoff only after all endpoints have failed, because another one may be
         // reachable.
         let rounds = self.failures / self.endpoint_count;
-        (MIN_BACKOFF * 2_u32.saturating_pow(rounds.saturating_sub(1).min(10))).min(MAX_BACKOFF)
+        BACKOFF
+            .build()
+            .nth(rounds.saturating_sub(1) as usize)
+            .expect("the backoff has no attempt limit")
     }
 }
 
@@ -57,19 +55,19 @@ mod tests {
 
     #[test]
     fn backoff_doubles_each_round_and_resets_after_stable_connection() {
-        let backoff_secs = |failover: &mut Failover, count: usize| -> Vec<u64> {
-            (0..count).map(|_| failover.next_backoff(Duration::ZERO).as_secs()).collect()
+        let assert_delays = |failover: &mut Failover, ceilings: &[u64]| {
+            for &seconds in ceilings {
+                let (delay, ceiling) =
+                    (failover.on_failure(Duration::ZERO), Duration::from_secs(seconds));
+                assert!((ceiling / 2..=ceiling).contains(&delay), "{delay:?} for {ceiling:?}");
+            }
         };
-        assert_eq!(backoff_secs(&mut Failover::new(1), 8), [1, 2, 4, 8, 16, 32, 60, 60]);
-        let mut three = Failover::new(3);
-        assert_eq!(backoff_secs(&mut three, 10), [1, 1, 1, 1, 1, 2, 2, 2, 4, 4]);
-        assert_eq!(three.current_index(), 1);
-        assert_eq!(three.next_backoff(STABLE_THRESHOLD), MIN_BACKOFF);
         let mut one = Failover::new(1);
-        backoff_secs(&mut one, 100);
-        for _ in 0..100 {
-            let backoff = one.on_failure(Duration::ZERO);
-            assert!(backoff >= MAX_BACKOFF / 2 && backoff <= MAX_BACKOFF, "{backoff:?}");
-        }
+        assert_delays(&mut one, &[1, 2, 4, 8, 16, 32]);
+        assert_delays(&mut one, &[60; 200]);
+        let mut three = Failover::new(3);
+        assert_delays(&mut three, &[1, 1, 1, 1, 1, 2, 2, 2, 4, 4]);
+        assert_eq!(three.current_index(), 1);
+        assert!(three.on_failure(STABLE_THRESHOLD) <= Duration::from_secs(1));
     }
 }

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use backon::{ExponentialBuilder, Retryable as _};
 use heliograph_cluster_api::{
     entities::Entities,
     model::{DeviceId, MessageId},
@@ -34,10 +35,14 @@ use super::{
 const MAX_RECENT_MESSAGES: usize = 16 * 1024;
 const RECENT_MESSAGE_TTL: Duration = Duration::from_secs(10 * 60);
 /// Total time for which the node retries adding a recipient to a file that was uploaded without
-/// one. `INITIAL_BACKOFF` and `MAX_BACKOFF` are the initial and maximum delay between attempts.
+/// one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Delay after the first failed request to the cluster. The delay doubles up to 1 minute.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(INITIAL_BACKOFF)
+    .with_max_delay(Duration::from_secs(60))
+    .without_max_times();
 
 /// Derives the id of a chunked file from its sender and upload id. All nodes derive the same id.
 pub(super) fn chunked_file_id(
@@ -150,24 +155,19 @@ async fn retry_with_backoff<T, F>(attempt: impl Fn() -> F) -> Option<T>
 where
     F: Future<Output = Result<T, Problem>>,
 {
-    let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, INITIAL_BACKOFF);
-    loop {
-        match attempt().await {
-            Ok(value) => return Some(value),
-            Err(problem)
-                if problem.retry_after_seconds().is_none() || Instant::now() >= deadline =>
-            {
-                let code = problem.code().as_str();
-                tracing::debug!(
-                    code,
-                    "failed to add a message's recipient to the uploaded file with the same id"
-                );
-                return None;
-            }
-            Err(_) => tokio::time::sleep(backoff).await,
-        }
-        backoff = (backoff * 2).min(MAX_BACKOFF);
-    }
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    let is_retryable =
+        |problem: &Problem| problem.retry_after_seconds().is_some() && Instant::now() < deadline;
+    let result = attempt.retry(BACKOFF).when(is_retryable).await;
+    result
+        .inspect_err(|problem| {
+            let code = problem.code().as_str();
+            tracing::debug!(
+                code,
+                "failed to add a message's recipient to the uploaded file with the same id"
+            );
+        })
+        .ok()
 }
 
 impl UploadMatcher {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::Request;
 use hyper::body::Incoming;
@@ -37,9 +38,11 @@ use crate::{
     metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS, TLS_FAILURES},
 };
 
-/// Initial backoff after `accept` fails for lack of file descriptors or memory.
-const INITIAL_ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+/// Delays after `accept` fails for lack of file descriptors or memory.
+const ACCEPT_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(10))
+    .with_max_delay(Duration::from_secs(1))
+    .without_max_times();
 /// Maximum number of extra connections that are accepted when the listener has reached its
 /// connection limit. These connections get only a 503 response or the result of a health probe.
 ///
@@ -77,11 +80,11 @@ pub(crate) struct AcceptLoop {
 impl AcceptLoop {
     pub(crate) async fn run(self) {
         let overflow = Arc::new(OverflowPool::default());
-        let mut backoff = INITIAL_ACCEPT_BACKOFF;
+        let mut backoff = None;
         loop {
             match self.socket.accept().await {
                 Ok((tcp, peer)) => {
-                    backoff = INITIAL_ACCEPT_BACKOFF;
+                    backoff = None;
                     let address = peer.ip();
                     if self.shared.state.should_drop(address) {
                         continue;
@@ -109,11 +112,11 @@ impl AcceptLoop {
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     counter!(ACCEPT_ERRORS).increment(1);
-                    if backoff == INITIAL_ACCEPT_BACKOFF {
+                    let delays = backoff.get_or_insert_with(|| {
                         tracing::warn!(%error, "failed to accept connection, retrying with backoff");
-                    }
-                    sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_ACCEPT_BACKOFF);
+                        ACCEPT_BACKOFF.build()
+                    });
+                    sleep(delays.next().expect("the backoff has no attempt limit")).await;
                 }
             }
         }

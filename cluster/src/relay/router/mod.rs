@@ -223,9 +223,9 @@ impl ShardRouter {
         loop {
             let node = match plan.next_step(self.leader(shard)) {
                 RouteStep::Try(node) => node,
-                RouteStep::Backoff(backoff) => {
+                RouteStep::Backoff(round) => {
                     let leader = self.leader(shard);
-                    self.backoff(shard, leader, backoff).await;
+                    self.backoff(shard, leader, round).await;
                     plan.on_leader_hint(self.leader(shard));
                     continue;
                 }
@@ -331,11 +331,10 @@ impl ShardRouter {
         }
     }
 
-    /// Sleeps for about `backoff`, with random jitter. Returns early if this node learns that a
+    /// Sleeps for the backoff delay of `round`. Returns early if this node learns that a
     /// node other than `current` leads the shard.
-    async fn backoff(&self, shard: ShardId, current: Option<NodeId>, backoff: std::time::Duration) {
-        let permille = 500 + u32::try_from(self.env.random_u64() % 1000).unwrap_or(0);
-        let jittered = backoff * permille / 1000;
+    async fn backoff(&self, shard: ShardId, current: Option<NodeId>, round: usize) {
+        let jittered = retry_order::backoff_delay(round, self.env.random_u64());
         let mut changes = self.leaders.changes();
         let leader_changed = async {
             while changes.changed().await.is_ok() {

@@ -2,25 +2,36 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_transport::NodeId;
 
 /// Maximum number of redirects to another leader that a request follows before it tries the shard's
 /// other replicas. Prevents a loop between two nodes that redirect to each other.
 const MAX_REDIRECTS: u32 = 2;
-/// Delay before retrying a request after it has failed on every replica of the shard for the first
-/// time.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-/// Maximum delay between rounds of retries. Failover takes about 300 ms, and a shorter delay would
-/// flood the replicas during an election.
-const MAX_BACKOFF: Duration = Duration::from_millis(320);
+/// Delays between rounds of attempts on a shard's replicas. Jitter adds up to 100%. Failover takes
+/// about 300 ms, and a shorter maximum would flood the replicas during an election.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(13))
+    .with_max_delay(Duration::from_millis(210))
+    .with_jitter()
+    .without_max_times();
+
+/// Returns the delay after a request has failed on every replica. `round` counts from 0.
+pub(crate) fn backoff_delay(round: usize, jitter_seed: u64) -> Duration {
+    BACKOFF
+        .with_jitter_seed(jitter_seed)
+        .build()
+        .nth(round)
+        .expect("the backoff has no attempt limit")
+}
 
 /// The next action in the search for a shard leader that accepts a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteStep {
     /// Send the request to this node.
     Try(NodeId),
-    /// Wait for this duration, or until a leader becomes known. The caller adds jitter.
-    Backoff(Duration),
+    /// Wait for the [`backoff_delay`] of this round, or until a leader becomes known.
+    Backoff(usize),
 }
 
 /// The reason that an attempt to reach a shard's leader failed.
@@ -46,7 +57,7 @@ pub(crate) struct RoutePlan {
     /// Round-robin counter that selects the next replica to try. The index into `replicas` is this
     /// value modulo the number of replicas.
     next_index: usize,
-    backoffs: u32,
+    backoffs: usize,
 }
 
 impl RoutePlan {
@@ -70,9 +81,8 @@ impl RoutePlan {
         self.tried = 0;
         self.redirects = 0;
         self.hint = leader;
-        let backoff = INITIAL_BACKOFF.saturating_mul(1 << self.backoffs.min(8)).min(MAX_BACKOFF);
         self.backoffs += 1;
-        RouteStep::Backoff(backoff)
+        RouteStep::Backoff(self.backoffs - 1)
     }
 
     /// Records a failed attempt on `node`. `leader` is the currently known leader.
@@ -146,7 +156,7 @@ mod tests {
         plan.on_failure(B, RouteFailure::NotLeader(Some(A)), None);
         assert_eq!(plan.next_step(None), RouteStep::Try(C));
         plan.on_failure(C, RouteFailure::NotLeader(None), None);
-        assert_eq!(plan.next_step(None), RouteStep::Backoff(INITIAL_BACKOFF));
+        assert_eq!(plan.next_step(None), RouteStep::Backoff(0));
     }
 
     #[test]
@@ -172,19 +182,21 @@ mod tests {
     #[test]
     fn backoff_grows_to_limit_and_retries_known_leader_first() {
         let mut plan = RoutePlan::new(vec![A], None);
-        let mut backoffs = Vec::new();
-        for _ in 0..7 {
+        for min_ms in [12, 25, 51, 103, 207, 210, 210] {
             assert_eq!(plan.next_step(None), RouteStep::Try(A));
             plan.on_failure(A, RouteFailure::Unreachable, None);
-            let RouteStep::Backoff(backoff) = plan.next_step(None) else {
+            let RouteStep::Backoff(round) = plan.next_step(None) else {
                 panic!("expected a backoff after all replicas were tried")
             };
-            backoffs.push(backoff.as_millis());
+            let delay_ms = backoff_delay(round, 1).as_millis();
+            assert!(
+                (min_ms..=2 * (min_ms + 1)).contains(&delay_ms),
+                "{delay_ms} ms in round {round}"
+            );
         }
-        assert_eq!(backoffs, [20, 40, 80, 160, 320, 320, 320]);
         assert_eq!(plan.next_step(None), RouteStep::Try(A));
         plan.on_failure(A, RouteFailure::Unreachable, None);
-        assert_eq!(plan.next_step(Some(C)), RouteStep::Backoff(MAX_BACKOFF));
+        assert_eq!(plan.next_step(Some(C)), RouteStep::Backoff(7));
         assert_eq!(plan.next_step(None), RouteStep::Try(C));
     }
 
@@ -193,13 +205,13 @@ mod tests {
         let mut plan = RoutePlan::new(vec![A, B, C], Some(B));
         assert_eq!(plan.next_step(None), RouteStep::Try(B));
         plan.on_failure(B, RouteFailure::NotReady, None);
-        assert_eq!(plan.next_step(Some(B)), RouteStep::Backoff(INITIAL_BACKOFF));
+        assert_eq!(plan.next_step(Some(B)), RouteStep::Backoff(0));
         assert_eq!(plan.next_step(None), RouteStep::Try(B));
     }
 
     #[test]
     fn shard_without_replicas_backs_off() {
         let mut plan = RoutePlan::new(vec![], None);
-        assert_eq!(plan.next_step(None), RouteStep::Backoff(INITIAL_BACKOFF));
+        assert_eq!(plan.next_step(None), RouteStep::Backoff(0));
     }
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io, time::Duration};
 
 use anyhow::Context as _;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_client::{
     AckMode, Client, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender,
     ReceiveOptions, ReceivedMessage,
@@ -23,11 +24,12 @@ use crate::{
 
 /// Maximum number of messages to fetch per request.
 const PAGE_SIZE: usize = 100;
-/// Delay before the first reconnect attempt. The delay doubles after each failure, up to
-/// `MAX_BACKOFF`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-/// Maximum delay between reconnect attempts.
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Delays between reconnect attempts. Jitter adds up to 100%.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_millis(2_500))
+    .with_jitter()
+    .without_max_times();
 
 /// Runs `heliograph receive`.
 pub(crate) fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
@@ -145,13 +147,13 @@ async fn try_each_endpoint<T>(
 /// connection fails.
 async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), ReceiveError> {
     let mut seen = SeenSeqs::default();
-    let (mut backoff, mut has_warned) = (INITIAL_BACKOFF, false);
+    let (mut backoff, mut has_warned) = (BACKOFF.build(), false);
     for attempt in 0_usize.. {
         let connect =
             try_each_endpoint(session, async |client| client.connect(AckMode::Explicit).await);
         let error = match connect.await {
             Ok((sender, events)) => {
-                backoff = INITIAL_BACKOFF;
+                backoff = BACKOFF.build();
                 has_warned = false;
                 print_events(args, decryption_keys(session), &sender, events, &mut seen).await?
             }
@@ -165,8 +167,7 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
         // Move the node that just failed to the end of the list, so that the next attempt connects
         // to another node.
         session.clients.rotate_left(1);
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(backoff.next().expect("the backoff has no attempt limit")).await;
     }
     Ok(())
 }
