@@ -39,9 +39,9 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use heliograph_cluster_api::entities::{
     ChangeError, Entities, EntityHandler, Transaction, TxnError,
 };
+use heliograph_egress::{EgressClient, EgressPolicy, parse_roots};
 use heliograph_server::{Frontend, FrontendContext, Security, ServerBuilder};
-use rustls::{RootCertStore, crypto::ring::default_provider, server::ResolvesServerCert};
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use rustls::server::ResolvesServerCert;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -139,24 +139,17 @@ impl AcmeFrontend {
     /// # Errors
     /// Returns [`AcmeError::InvalidRoots`] if the configured root certificates are not valid PEM.
     pub fn new(config: AcmeConfig) -> Result<Self, AcmeError> {
-        let mut roots = RootCertStore::empty();
-        if config.roots_pem.is_empty() {
-            roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-        }
-        for root in CertificateDer::pem_slice_iter(&config.roots_pem) {
-            roots
-                .add(root.map_err(|_| AcmeError::InvalidRoots)?)
-                .map_err(|_| AcmeError::InvalidRoots)?;
-        }
-        if roots.is_empty() {
-            return Err(AcmeError::InvalidRoots);
-        }
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let egress = if config.roots_pem.is_empty() {
+            EgressClient::new(EgressPolicy::allow_all())
+        } else {
+            let roots = parse_roots(&config.roots_pem).filter(|roots| !roots.is_empty());
+            EgressClient::with_roots(
+                EgressPolicy::allow_all(),
+                roots.ok_or(AcmeError::InvalidRoots)?,
+            )
+        };
         let (resolver, expiry) = (Arc::new(CertResolver::default()), watch::Sender::new(None));
-        Ok(Self(Arc::new(Inner { config, https: HttpsClient::new(tls), resolver, expiry })))
+        Ok(Self(Arc::new(Inner { config, https: HttpsClient(egress), resolver, expiry })))
     }
 
     /// Returns the certificate resolver for TLS listeners. It has no certificate until one is

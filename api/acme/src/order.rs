@@ -4,12 +4,9 @@ use std::{pin::Pin, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{Entities, Transaction};
-use http::Request;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
+use heliograph_egress::{EgressClient, RequestLimits};
+use http::{Request, uri::Scheme};
+use http_body_util::{BodyExt as _, Full};
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, Challenge, ChallengeType, HttpClient,
     Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
@@ -29,17 +26,13 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// Polling policy for the CA. The timeout applies to validation and again to issuance.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(45));
+/// Limits for one request to the CA. The largest response is a certificate chain of a few KiB.
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(30), max_body_bytes: 1 << 20 };
 
-/// HTTPS client for requests to the ACME server.
+/// An adapter that sends the requests of `instant_acme` through [`EgressClient`].
 #[derive(Clone)]
-pub(crate) struct HttpsClient(Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
-
-impl HttpsClient {
-    pub(crate) fn new(tls: rustls::ClientConfig) -> Self {
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
-        Self(Client::builder(TokioExecutor::new()).build(connector.enable_http1().build()))
-    }
-}
+pub(crate) struct HttpsClient(pub(crate) EgressClient);
 
 type ResponseResult = Result<BytesResponse, instant_acme::Error>;
 
@@ -48,12 +41,17 @@ impl HttpClient for HttpsClient {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = ResponseResult> + Send>> {
-        let response = self.0.request(request);
+        let egress = self.0.clone();
         Box::pin(async move {
-            let response = response.await;
-            response
-                .map(BytesResponse::from)
-                .map_err(|error| instant_acme::Error::Other(error.into()))
+            if request.uri().scheme() != Some(&Scheme::HTTPS) {
+                return Err(instant_acme::Error::Str("the ACME server's URLs must use HTTPS"));
+            }
+            let (head, body) = request.into_parts();
+            let Ok(body) = body.collect().await;
+            let request = Request::from_parts(head, Full::new(body.to_bytes()));
+            let response = egress.send(request, REQUEST_LIMITS).await;
+            let response = response.map_err(|error| instant_acme::Error::Other(error.into()))?;
+            Ok(response.map(Full::new).into())
         })
     }
 }

@@ -59,13 +59,6 @@ impl Endpoint {
     }
 }
 
-/// Returns the host and port of a URL. IPv6 addresses are returned without brackets.
-pub(crate) fn dial_address(uri: &Uri) -> (String, u16) {
-    let default = if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    (host, uri.port_u16().unwrap_or(default))
-}
-
 impl std::fmt::Display for Endpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.uri.to_string().trim_end_matches('/'))
@@ -79,15 +72,14 @@ mod tests {
     #[test]
     fn parses_valid_gateway_urls() {
         let plain = Endpoint::parse("http://127.0.0.1:8080").unwrap();
-        assert_eq!(dial_address(&plain.uri), ("127.0.0.1".into(), 8080));
         assert_eq!(plain.join("/ws").to_string(), "http://127.0.0.1:8080/ws");
         assert_eq!(plain.to_string(), "http://127.0.0.1:8080");
         let tls = Endpoint::parse("https://gateway.example/").unwrap();
-        assert_eq!(dial_address(&tls.uri), ("gateway.example".into(), 443));
+        assert_eq!(tls.join("/ws"), "https://gateway.example/ws");
         let prefixed = Endpoint::parse("https://gateway.example/invited/1f/").unwrap();
         assert_eq!(prefixed.join("/ws").to_string(), "https://gateway.example/invited/1f/ws");
         let v6 = Endpoint::parse("http://[::1]:80").unwrap();
-        assert_eq!(dial_address(&v6.uri).0, "::1");
+        assert_eq!(v6.join("/ws"), "http://[::1]:80/ws");
     }
 
     #[test]

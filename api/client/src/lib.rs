@@ -39,7 +39,6 @@
 //! ```
 
 mod admin;
-mod connector;
 mod contact;
 mod crypto;
 mod device_link;
@@ -50,7 +49,6 @@ mod mesh_user;
 mod recovery_codes;
 mod rest;
 mod retry;
-mod stream;
 mod types;
 mod websocket;
 

@@ -10,8 +10,9 @@ use heliograph_cluster_api::{
 };
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_rustls::HttpsConnector;
 use hyper_util::{
-    client::legacy::Client as HttpClient,
+    client::legacy::{self, connect::HttpConnector},
     rt::{TokioExecutor, TokioTimer},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -21,9 +22,7 @@ use tokio::time::timeout;
 
 use crate::{
     ApiError, ClientError, Contact, DeviceEncryptionKey, DeviceKey, Endpoint, GatewayStatus,
-    OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt,
-    connector::{Connector, tls_connector},
-    types::ack_fields,
+    OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt, types::ack_fields,
 };
 
 /// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 4 MiB of
@@ -49,6 +48,8 @@ fn is_loopback(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
+
+type HttpClient = legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Configuration of a [`Client`].
 #[derive(Clone)]
@@ -85,10 +86,12 @@ impl Default for ClientConfig {
 #[derive(Clone)]
 pub struct Client {
     pub(crate) endpoint: Endpoint,
-    pub(crate) connector: Connector,
     pub(crate) timeout: Duration,
     pub(crate) key: Option<ApiKey>,
-    http: HttpClient<Connector, Full<Bytes>>,
+    http: HttpClient,
+    /// Opens WebSockets. It has no connection pool, so that a load balancer can choose another node
+    /// for each attempt.
+    pub(crate) upgrade_http: HttpClient,
     gateway_name: Option<String>,
     clock: Arc<dyn Clock>,
 }
@@ -125,14 +128,19 @@ impl Client {
     /// Returns an error if the URL or the root certificates are invalid.
     pub fn new(url: &str, config: &ClientConfig) -> Result<Self, ClientError> {
         let endpoint = Endpoint::parse(url)?;
-        let connector = Connector { tls: tls_connector(&config.roots_pem)? };
-        let http = HttpClient::builder(TokioExecutor::new())
+        let roots =
+            heliograph_egress::parse_roots(&config.roots_pem).ok_or(ClientError::InvalidRoots)?;
+        let connector = heliograph_egress::with_tls(HttpConnector::new(), roots);
+        let upgrade_http = legacy::Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(0)
+            .build(connector.clone());
+        let http = legacy::Client::builder(TokioExecutor::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
-            .build(connector.clone());
+            .build(connector);
         Ok(Self {
             endpoint,
-            connector,
+            upgrade_http,
             timeout: config.timeout,
             key: None,
             http,
@@ -420,13 +428,7 @@ impl Client {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
-        let response = self.http.request(request).await.map_err(|error| {
-            if error.is_connect() {
-                ClientError::Connect(error.into())
-            } else {
-                ClientError::ConnectionLost
-            }
-        })?;
+        let response = self.http.request(request).await.map_err(request_error)?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
@@ -437,6 +439,14 @@ impl Client {
             return Ok(body);
         }
         Err(ClientError::Rejected(ApiError::from_response(head.status, &head.headers, &body)))
+    }
+}
+
+pub(crate) fn request_error(error: legacy::Error) -> ClientError {
+    if error.is_connect() {
+        ClientError::Connect(error.into())
+    } else {
+        ClientError::ConnectionLost
     }
 }
 

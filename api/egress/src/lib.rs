@@ -1,9 +1,9 @@
 //! Outbound HTTP client with protection against server-side request forgery (SSRF).
 //!
-//! Nodes use it to call push services, billing servers, webhooks and token issuers. Some URLs come
-//! from untrusted users, who could otherwise make a node call internal services. The client
-//! connects only to the resolved addresses that [`EgressPolicy`] has checked, and it never follows
-//! redirects.
+//! Nodes use it for all of their HTTP requests, such as those to push services, billing servers,
+//! webhooks and certificate authorities. Some URLs come from untrusted users, who could otherwise
+//! make a node call internal services. The client connects only to the resolved addresses that
+//! [`EgressPolicy`] has checked, and it never follows redirects.
 //!
 //! # Example
 //!
@@ -40,7 +40,11 @@ use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
 };
-use rustls::{RootCertStore, crypto::ring::default_provider};
+use rustls::{
+    RootCertStore,
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
 use tokio::sync::Semaphore;
 
 pub use policy::EgressPolicy;
@@ -107,20 +111,16 @@ impl EgressClient {
     /// Creates an HTTP client that calls only the addresses that `policy` allows. It verifies
     /// servers with the standard public root certificates.
     pub fn new(policy: EgressPolicy) -> Self {
-        let mut roots = RootCertStore::empty();
-        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("the ring provider supports the default TLS versions")
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        Self::with_roots(policy, webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect())
+    }
+
+    /// Like [`new`](Self::new), but verifies servers with the CA certificates in `roots`.
+    pub fn with_roots(policy: EgressPolicy, roots: RootCertStore) -> Self {
         let mut http = HttpConnector::new_with_resolver(policy.clone());
-        http.enforce_http(false);
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
         // Disable Happy Eyeballs so that a request holds only one socket at a time.
         http.set_happy_eyeballs_timeout(None);
-        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
-        let connector = https.enable_http1().wrap_connector(http);
+        let connector = with_tls(http, roots);
         // Disable pooling, or an attacker who supplies many hosts could accumulate idle
         // connections.
         let client =
@@ -166,6 +166,37 @@ impl EgressClient {
         });
         exchange.await.unwrap_or(Err(RequestError::Timeout))
     }
+}
+
+/// Adds TLS for `https` URLs to a TCP connector. Servers are verified with `roots`.
+///
+/// This is the basis of every HTTP client in Heliograph. It enforces no policy, so code that runs on
+/// a node uses [`EgressClient`] instead.
+pub fn with_tls<R>(
+    mut http: HttpConnector<R>,
+    roots: RootCertStore,
+) -> HttpsConnector<HttpConnector<R>> {
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the ring provider supports the default TLS versions")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    http.enforce_http(false);
+    http.set_nodelay(true);
+    HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(http)
+}
+
+/// Parses CA certificates in PEM format. Returns `None` if one of them is invalid.
+pub fn parse_roots(pem: &[u8]) -> Option<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(pem) {
+        roots.add(certificate.ok()?).ok()?;
+    }
+    Some(roots)
 }
 
 #[cfg(test)]

@@ -49,9 +49,14 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-server", &["heliograph-cluster-api", "heliograph-websocket"]),
     (
         "heliograph-client",
-        &["heliograph-cluster-api", "heliograph-mesh-wire", "heliograph-websocket"],
+        &[
+            "heliograph-cluster-api",
+            "heliograph-egress",
+            "heliograph-mesh-wire",
+            "heliograph-websocket",
+        ],
     ),
-    ("heliograph-acme", FRONTEND_DEPENDENCIES),
+    ("heliograph-acme", &["heliograph-cluster-api", "heliograph-egress", "heliograph-server"]),
     ("heliograph-admin", FRONTEND_DEPENDENCIES),
     (
         "heliograph-mesh",

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use heliograph_cluster_api::model::{DeviceId, Priority};
 use heliograph_websocket::{
-    FastRng, accept_key,
+    accept_key,
     codec::{self, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},
 };
 use http::{Request, StatusCode, Uri, header};
@@ -25,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ApiError, AuthMethod, Client, ClientError, ClientEvent, ReceivedMessage, SendReceipt,
-    stream::Stream, types::priority, websocket::shared::Shared,
+    rest::request_error, types::priority, websocket::shared::Shared,
 };
 
 /// The WebSocket subprotocol name of MOSA.
@@ -38,14 +37,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of the socket read buffer, in bytes.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
+/// The byte stream of a WebSocket connection.
+pub(crate) type Stream = TokioIo<hyper::upgrade::Upgraded>;
+
 /// Channel that reports the authentication result to the caller of `connect`.
 pub(crate) type AuthResponder = oneshot::Sender<Result<(), ClientError>>;
 
 /// A connection to the server that has been upgraded from HTTP to WebSocket.
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
-    /// The first bytes of WebSocket data, which were read together with the HTTP upgrade response.
-    pub(crate) read_buf: Bytes,
     /// The WebSocket frames to send first on this connection, such as the authentication frame.
     pub(crate) initial_frames: Vec<Vec<u8>>,
     /// How this connection authenticates: with the API key, or with a single-use credential that a
@@ -75,25 +75,9 @@ pub(crate) struct ConnectionOutcome {
 }
 
 /// Connects to `uri` and upgrades the HTTP connection to a WebSocket.
-pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<(Stream, Bytes), ClientError> {
-    let stream =
-        client.connector.dial(uri).await.map_err(|error| ClientError::Connect(error.into()))?;
-    upgrade(uri, stream).await
-}
-
-async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientError> {
-    let lost = |_: hyper::Error| ClientError::ConnectionLost;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    // Drive the HTTP connection in a background task. The task finishes when the WebSocket upgrade
-    // completes or is rejected.
-    tokio::spawn(connection.with_upgrades().map(drop));
-    let mut nonce = [0; 16];
-    getrandom::fill(&mut nonce).expect("the OS random number generator is available");
-    let key = STANDARD.encode(nonce);
-    let authority = uri.authority().ok_or(ClientError::InvalidResponse)?;
-    let request = Request::get(uri.path())
-        .header(header::HOST, authority.as_str())
+pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<Stream, ClientError> {
+    let key = STANDARD.encode(rand::random::<[u8; 16]>());
+    let request = Request::get(uri)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
@@ -101,7 +85,7 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
         .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL)
         .body(Full::<Bytes>::default())
         .map_err(|_| ClientError::InvalidResponse)?;
-    let response = sender.send_request(request).await.map_err(lost)?;
+    let response = client.upgrade_http.request(request).await.map_err(request_error)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_FRAME_BYTES).collect().await;
@@ -116,9 +100,7 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
     if accept.is_none_or(|accept| accept != accept_key(key.as_bytes()).as_str()) {
         return Err(ClientError::InvalidResponse);
     }
-    let upgraded = hyper::upgrade::on(response).await.map_err(lost)?;
-    let parts = upgraded.downcast::<TokioIo<Stream>>().map_err(|_| ClientError::InvalidResponse)?;
-    Ok((parts.io.into_inner(), parts.read_buf))
+    hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|_| ClientError::ConnectionLost)
 }
 
 #[derive(Default)]
@@ -152,10 +134,8 @@ pub(crate) async fn run(
             hint: None,
         },
     };
-    let (code, closed_by_app) = tokio::join!(
-        reader.run(&connection.read_buf),
-        write_loop(writer, connection.initial_frames, commands, &pings)
-    );
+    let (code, closed_by_app) =
+        tokio::join!(reader.run(), write_loop(writer, connection.initial_frames, commands, &pings));
     let AuthState { hint, is_authenticated: was_authenticated, .. } = reader.auth;
     ConnectionOutcome { code, hint, was_authenticated, closed_by_app }
 }
@@ -168,10 +148,9 @@ async fn write_loop(
     commands: &mut mpsc::Receiver<Vec<u8>>,
     pings: &PingState,
 ) -> bool {
-    let mut entropy = FastRng::from_os_rng();
     let mut out = Vec::new();
     for frame in initial_frames {
-        let mask = (entropy.next_u64() as u32).to_be_bytes();
+        let mask = rand::random();
         write_masked_frame(&mut out, Opcode::Text, &frame, mask);
     }
     let closed_by_app = loop {
@@ -181,7 +160,7 @@ async fn write_loop(
             return false;
         }
         out.clear();
-        let mask = (entropy.next_u64() as u32).to_be_bytes();
+        let mask = rand::random();
         tokio::select! {
             // Send a pending Pong before any queued message, because the gateway closes the
             // connection if a Pong is late.
@@ -199,7 +178,7 @@ async fn write_loop(
             },
         }
     };
-    let mask = (entropy.next_u64() as u32).to_be_bytes();
+    let mask = rand::random();
     codec::write_close(&mut out, 1000, "", Some(mask));
     // Send the Close frame and shut down the socket. Ignore errors, because the connection is
     // closing anyway.
@@ -236,10 +215,8 @@ struct SkippedFrame {
 
 impl Reader<'_> {
     /// Reads frames until the connection closes, and returns the gateway's close code.
-    async fn run(&mut self, buffered: &[u8]) -> Option<u16> {
-        let mut buffer = buffered.to_vec();
-        let mut bytes = buffer.len();
-        buffer.resize(READ_BUFFER_BYTES.max(bytes), 0);
+    async fn run(&mut self) -> Option<u16> {
+        let (mut buffer, mut bytes) = (vec![0; READ_BUFFER_BYTES], 0);
         let code = loop {
             let (events, closed) = self.decode(&mut buffer[..bytes]);
             for event in events {

@@ -172,7 +172,7 @@ async fn connect(
 ) -> Result<(MessageSender, EventStream), ClientError> {
     let key = client.key.as_ref().ok_or(ClientError::MissingApiKey)?;
     let auth = auth_frame(json!({ "token": key.expose() }), ack_mode);
-    let (stream, read_buf) = connection::dial(client, &client.endpoint.join("/ws")).await?;
+    let stream = connection::dial(client, &client.endpoint.join("/ws")).await?;
     let shared = Arc::new(Shared::default());
     *shared.pending.lock() = Some(HashMap::new());
     let (commands, commands_rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
@@ -187,7 +187,6 @@ async fn connect(
     };
     let connection = Connection {
         stream,
-        read_buf,
         initial_frames: vec![auth],
         auth_method: AuthMethod::ApiKey,
         auth_responder: Some(auth_tx),

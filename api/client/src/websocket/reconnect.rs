@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use bytes::Bytes;
 use heliograph_websocket::codec::CloseCode;
 use http::{Uri, uri::Scheme};
 use serde_json::{Value, json};
@@ -14,10 +13,9 @@ use tokio::{
 
 use crate::{
     AckMode, AuthMethod, Client, ClientEvent,
-    stream::Stream,
     types::{ack_frame, auth_frame},
     websocket::{
-        connection::{self, Connection, ConnectionOutcome, ResumeHint},
+        connection::{self, Connection, ConnectionOutcome, ResumeHint, Stream},
         shared::Shared,
     },
 };
@@ -134,7 +132,7 @@ impl Reconnector {
     /// server has not accepted yet.
     fn build_connection(
         &self,
-        (stream, read_buf): (Stream, Bytes),
+        stream: Stream,
         auth_method: AuthMethod,
         mut auth: Value,
     ) -> Connection {
@@ -151,7 +149,7 @@ impl Reconnector {
             messages.sort_by_key(|message| message.seq);
             initial_frames.extend(messages.into_iter().map(|message| message.frame.clone()));
         }
-        Connection { stream, read_buf, initial_frames, auth_method, auth_responder: None }
+        Connection { stream, initial_frames, auth_method, auth_responder: None }
     }
 }
 

@@ -3,20 +3,19 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{Request, StatusCode, header::HOST};
-use hyper_util::rt::TokioIo;
-use tokio::{net::TcpStream, time::Instant};
+use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use tokio::time::Instant;
 
 /// Interval between readiness probes, short enough that users do not notice the delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for one readiness probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits for one request to a node on this machine. Its responses are a few lines long.
+const LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(2), max_body_bytes: 16 << 10 };
 /// Maximum time to wait for a new cluster to generate the key of its Mosaic server. The time is
 /// long because Raft leader elections are slow on a busy machine.
 const MOSAIC_KEY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum size of a response body, in bytes.
-const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
 /// The result of the latest request to a node's `/readyz` endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +33,7 @@ pub(super) enum Readiness {
 pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> Readiness {
     let mut last = Readiness::Unreachable;
     while Instant::now() < deadline {
-        if let Ok(Some(readiness)) = tokio::time::timeout(PROBE_TIMEOUT, probe(address)).await {
+        if let Some(readiness) = probe(address).await {
             if readiness == Readiness::Ready {
                 return readiness;
             }
@@ -76,21 +75,9 @@ async fn fetch_mosaic_key(address: SocketAddr) -> Option<String> {
 
 /// Sends a GET request for `path`, and returns the status and body.
 async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)> {
-    let stream = TcpStream::connect(address).await.ok()?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-    let request =
-        Request::get(path).header(HOST, address.to_string()).body(Empty::<Bytes>::new()).ok()?;
-    let exchange = async move {
-        let response = sender.send_request(request).await.ok()?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
-        Some((status, body.to_bytes()))
-    };
-    // Run the request and the HTTP connection together. The connection finishes when `exchange`
-    // ends and drops `sender`.
-    let (response, _) = tokio::join!(exchange, connection);
-    response
+    let request = Request::get(format!("http://{address}{path}")).body(Full::default()).ok()?;
+    let response = EgressClient::new(EgressPolicy::allow_all()).send(request, LIMITS).await.ok()?;
+    Some((response.status(), response.into_body()))
 }
 
 #[cfg(test)]
