@@ -9,15 +9,15 @@ use heliograph_chaos_tests::{
     faults::clock::find_libfaketime,
     wire::{Device, RestClient, register},
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::support::read_metric;
 
 /// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time to wait for data to expire. It is long enough for every leader to check for expired data
 /// twice.
 const EXPIRY_DELAY: Duration = Duration::from_millis(2_500);
@@ -59,15 +59,16 @@ impl Fixture {
 
     /// Posts until the request does not fail with 503. Leaders may be changing.
     async fn post(&self, node: u16, path: &str, body: Value) -> Result<Value> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let reply = self.rest(node)?.post(path, &body, TIMEOUT).await?;
-            if reply.status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() > deadline {
-                ensure!(reply.status == StatusCode::ACCEPTED, "{path}: {reply:?}");
-                return Ok(reply.body);
+        let mut rest = self.rest(node)?;
+        let reply = eventually("the node is available", TIMEOUT, async || {
+            match rest.post(path, &body, TIMEOUT).await {
+                Ok(reply) if reply.status == StatusCode::SERVICE_UNAVAILABLE => Err(reply),
+                other => Ok(other),
             }
-            sleep(POLL_INTERVAL).await;
-        }
+        })
+        .await?;
+        ensure!(reply.status == StatusCode::ACCEPTED, "{path}: {reply:?}");
+        Ok(reply.body)
     }
 
     /// Sends a message, and checks that its timestamp is `offset` seconds from the correct time.
@@ -114,27 +115,25 @@ impl Fixture {
     }
 
     /// Waits until status and the metric show the clock alarm, or until neither does.
-    async fn wait_for_alarm(&mut self, is_raised: bool) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+    async fn wait_for_alarm(&mut self, is_raised: bool) {
+        let expected = if is_raised { "degraded" } else { "healthy" };
+        eventually(&format!("the cluster is {expected}"), TIMEOUT, async || {
             let mut alarms = 0.0;
             for node in NODES {
                 alarms +=
                     read_metric(&self.cluster, node, "heliograph_cluster_alarms", "clock-jump")
-                        .await?;
+                        .await
+                        .expect("the node should serve its metrics");
             }
-            let health = self.cluster.status().await?.health;
-            if (alarms > 0.0) == is_raised
-                && health == if is_raised { "degraded" } else { "healthy" }
-            {
-                return Ok(());
+            let health =
+                self.cluster.status().await.expect("the status request should succeed").health;
+            if (alarms > 0.0) == is_raised && health == expected {
+            } else {
+                Err((alarms, health))
             }
-            ensure!(
-                Instant::now() < deadline,
-                "{alarms} clock alarms, and the cluster is {health}"
-            );
-            sleep(POLL_INTERVAL).await;
-        }
+        })
+        .await;
+        Ok(())
     }
 }
 
@@ -146,10 +145,10 @@ async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
 
     fixture.set_clocks(365 * DAY_SECONDS).await?;
     ensure!(fixture.pending_ids().await? == ["m-before"], "the jump deleted a message");
-    fixture.wait_for_alarm(true).await?;
+    fixture.wait_for_alarm(true).await;
 
     fixture.set_clocks(0).await?;
-    fixture.wait_for_alarm(false).await?;
+    fixture.wait_for_alarm(false).await;
     fixture.send("m-after", DAY_SECONDS, 0).await?;
     fixture.send_files("after").await?;
     ensure!(fixture.pending_ids().await? == ["m-before", "m-after"]);
@@ -177,29 +176,24 @@ async fn operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
     for node in NODES {
         fixture.cluster.wait_ready(node).await?;
     }
-    fixture.wait_for_alarm(true).await?;
+    fixture.wait_for_alarm(true).await;
     fixture.send("m-during", DAY_SECONDS, 2 * DAY_SECONDS).await?;
     let new_files = fixture.send_files("during").await?;
     ensure!(fixture.pending_ids().await? == ["m-short", "m-long", "m-during"]);
 
     fixture.cluster.run_cluster_command(&["clock", "confirm"]).await?;
-    fixture.wait_for_alarm(false).await?;
-    let deadline = Instant::now() + TIMEOUT;
-    while fixture.pending_ids().await? != ["m-long", "m-during"]
-        || fixture.count_stored(&old_files).await? > 0
-    {
-        ensure!(
-            Instant::now() < deadline,
-            "timed out waiting for old messages and files to expire"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+    fixture.wait_for_alarm(false).await;
+    eventually("old messages and files expire", TIMEOUT, async || {
+        fixture.pending_ids().await.unwrap() == ["m-long", "m-during"]
+            && fixture.count_stored(&old_files).await.unwrap() == 0
+    })
+    .await;
 
     fixture.set_clocks(0).await?;
-    fixture.wait_for_alarm(true).await?;
+    fixture.wait_for_alarm(true).await;
     fixture.send_files("ahead").await?;
     fixture.cluster.run_cluster_command(&["clock", "reset"]).await?;
-    fixture.wait_for_alarm(false).await?;
+    fixture.wait_for_alarm(false).await;
     fixture.send("m-after", DAY_SECONDS, 0).await?;
     fixture.send_files("after").await?;
     ensure!(fixture.pending_ids().await? == ["m-long", "m-during", "m-after"]);

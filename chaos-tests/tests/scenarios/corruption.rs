@@ -23,9 +23,10 @@ use heliograph_chaos_tests::{
     scenario::Scenario,
     workload::WorkloadConfig,
 };
+use heliograph_testkit::eventually;
 use rand::Rng as _;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::support::{RunParams, assert_passed, read_metric, wait_for_metric};
 
@@ -35,7 +36,6 @@ const EXPECTATION: Expectation =
     Expectation::three_nodes(Duration::from_secs(60), Duration::from_secs(30));
 /// Timeout for each step, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size of the part of a file that the test replaces with older content to simulate a lost write.
 /// It equals the page size of the kernel's page cache.
 const PAGE_BYTES: usize = 4096;
@@ -283,62 +283,51 @@ fn corrupt_blob_chunk(
 
 /// Waits until the node has repaired a corrupted chunk file, so that the file at `path` has its
 /// `original` content again.
-async fn wait_for_chunk_repair((path, original): (PathBuf, Vec<u8>)) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    while !fs::read(&path).is_ok_and(|content| content == original) {
-        ensure!(
-            Instant::now() < deadline,
-            "timed out waiting for {} to be repaired",
-            path.display()
-        );
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
+async fn wait_for_chunk_repair((path, original): (PathBuf, Vec<u8>)) {
+    eventually(&format!("{} is repaired", path.display()), TIMEOUT, async || {
+        fs::read(&path).is_ok_and(|content| content == original)
+    })
+    .await;
 }
 
 /// Waits until the node has a snapshot, then returns the contents of its log, state store and
 /// snapshot files.
 async fn wait_for_files(data_dir: &Path) -> Result<FileContents> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let [log, state, snapshots] = FILE_KINDS.each_ref().map(|kind| kind.files(data_dir));
-        let snapshots = snapshots?;
-        if !snapshots.is_empty() {
-            return Ok(log?.into_iter().chain(state?).chain(snapshots).collect());
+    let [log, state, snapshots] = eventually("the first snapshot exists", TIMEOUT, async || {
+        match FILE_KINDS.each_ref().map(|kind| kind.files(data_dir)) {
+            [.., Ok(snapshots)] if snapshots.is_empty() => Err("no snapshot"),
+            files => Ok(files),
         }
-        ensure!(Instant::now() < deadline, "timed out waiting for the first snapshot");
-        sleep(POLL_INTERVAL).await;
-    }
+    })
+    .await;
+    Ok(log?.into_iter().chain(state?).chain(snapshots?).collect())
 }
 
 /// Waits until the node has replaced one of its Raft snapshots with a newer one. A replica that was
 /// just copied again from the leader has no snapshot at first.
-async fn wait_for_newer_snapshot(data_dir: &Path, before: &mut FileContents) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+async fn wait_for_newer_snapshot(data_dir: &Path, before: &mut FileContents) {
+    eventually("a newer snapshot exists", TIMEOUT, async || {
         let mut has_newer = false;
-        for (path, content) in FILE_KINDS[2].files(data_dir)? {
+        let snapshots = FILE_KINDS[2].files(data_dir).expect("snapshots should be readable");
+        for (path, content) in snapshots {
             match find_old_version(before, &path) {
                 Some((before, _)) => has_newer |= before != path,
                 None => drop(before.insert(path, content)),
             }
         }
-        if has_newer {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "timed out waiting for a newer snapshot");
-        sleep(POLL_INTERVAL).await;
-    }
+        has_newer
+    })
+    .await;
 }
 
 /// Waits until the node's log contains `expected` after `log_offset`.
 async fn wait_for_log(cluster: &LocalCluster, log_offset: usize, expected: &str) -> Result<()> {
     let path = &cluster.node(NODE)?.log;
-    let deadline = Instant::now() + TIMEOUT;
-    while !String::from_utf8_lossy(&fs::read(path)?[log_offset..]).contains(expected) {
-        ensure!(Instant::now() < deadline, "timed out waiting for node {NODE} to log: {expected}");
-        sleep(POLL_INTERVAL).await;
-    }
+    eventually(&format!("node {NODE} logs: {expected}"), TIMEOUT, async || {
+        let log = fs::read(path).expect("the log should be readable");
+        String::from_utf8_lossy(&log[log_offset..]).contains(expected)
+    })
+    .await;
     Ok(())
 }
 
@@ -356,7 +345,7 @@ async fn corrupt_stopped_node(
         (node.data_dir.clone(), node.log.clone())
     };
     if kind.directory == "snapshots" {
-        wait_for_newer_snapshot(&data_dir, before).await?;
+        wait_for_newer_snapshot(&data_dir, before).await;
     }
     scenario.run_traffic(Duration::from_millis(300)).await?;
     let traffic_done = started.elapsed();
@@ -373,9 +362,9 @@ async fn corrupt_stopped_node(
     let ready = started.elapsed();
     wait_for_log(&scenario.cluster, log_offset, kind.expected_log).await?;
     if kind.directory == "log" {
-        wait_for_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, 1.0).await?;
+        wait_for_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, 1.0).await;
     }
-    wait_for_chunk_repair(chunk).await?;
+    wait_for_chunk_repair(chunk).await;
     let detected = started.elapsed();
     // Wait until the node is ready again. Corruption in an older log segment may be found only
     // after startup, by the background checksum scan. The node then reports that it is not ready
@@ -407,8 +396,8 @@ async fn corrupt_running_node(scenario: &mut Scenario) -> Result<()> {
         file.write_all_at(&[content[offset] ^ 0x20], offset as u64)?;
     }
     let started = Instant::now();
-    wait_for_metric(&scenario.cluster, NODE, SCRUB_CORRUPTIONS_METRIC, corruptions + 1.0).await?;
-    wait_for_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, replicas + 1.0).await?;
+    wait_for_metric(&scenario.cluster, NODE, SCRUB_CORRUPTIONS_METRIC, corruptions + 1.0).await;
+    wait_for_metric(&scenario.cluster, NODE, CORRUPT_REPLICAS_METRIC, replicas + 1.0).await;
     scenario.cluster.wait_ready(NODE).await?;
     eprintln!(
         "corruption on the running node: detected by the scrubber and repaired in {:.1?}",

@@ -23,6 +23,7 @@ use heliograph_chaos_tests::{
     cluster::{ClusterOptions, LocalCluster, heliograph_binary, run_directory},
     wire::{Device, RestClient, register},
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -239,41 +240,23 @@ impl Traffic {
 }
 
 /// Waits until the number of Raft groups that `node` leads satisfies `predicate`.
-async fn wait_for_leader_count(
-    cluster: &mut LocalCluster,
-    node: u16,
-    predicate: fn(u32) -> bool,
-) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = cluster.status().await?;
+async fn wait_for_leader_count(cluster: &mut LocalCluster, node: u16, predicate: fn(u32) -> bool) {
+    eventually(&format!("node {node} leads the expected number of groups"), TIMEOUT, async || {
+        let status = cluster.status().await.expect("the status request should succeed");
         let leader_count =
             status.nodes.iter().find(|entry| entry.node == node).map(|entry| entry.leader_count);
-        if leader_count.is_some_and(predicate) {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "timed out while node {node} leads {leader_count:?} groups"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+        if leader_count.is_some_and(predicate) { Ok(()) } else { Err(leader_count) }
+    })
+    .await;
 }
 
 /// Waits until the cluster status is `degraded`. The status may be worse while leaders change.
-async fn wait_for_degraded(cluster: &mut LocalCluster) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let health = cluster.status().await?.health;
-        if health == "degraded" {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "expected the cluster to be degraded, but it is {health}"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+async fn wait_for_degraded(cluster: &mut LocalCluster) {
+    eventually("the cluster is degraded", TIMEOUT, async || {
+        let health = cluster.status().await.expect("the status request should succeed").health;
+        if health == "degraded" { Ok(()) } else { Err(health) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,8 +290,8 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
     let free = read_metric(cluster, node, FREE_BYTES_METRIC, "").await? as u64;
     let used = DISK_SIZES_MIB[0] * MIB - free;
     fs::write(ballast_path(cluster, node)?, vec![1; (target_used - used) as usize])?;
-    wait_for_leader_count(cluster, node, |groups| groups == 0).await?;
-    wait_for_degraded(cluster).await?;
+    wait_for_leader_count(cluster, node, |groups| groups == 0).await;
+    wait_for_degraded(cluster).await;
     traffic.send_until_accepted(&[node], MAILBOXES, "one node is low on space").await?;
     let reply =
         RestClient::new(cluster.node(node)?.http, None).get("/readyz", REQUEST_TIMEOUT).await?;
@@ -321,7 +304,7 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
         started.elapsed()
     );
     fs::remove_file(ballast_path(cluster, node)?)?;
-    wait_for_leader_count(cluster, node, |groups| groups > 0).await?;
+    wait_for_leader_count(cluster, node, |groups| groups > 0).await;
 
     // Keep sending until all nodes are low on space.
     let started = Instant::now();
@@ -348,7 +331,7 @@ async fn run_scenario(cluster: &mut LocalCluster) -> Result<()> {
             traffic.acknowledge(id, mailbox, &ids).await?;
         }
     }
-    wait_for_degraded(cluster).await?;
+    wait_for_degraded(cluster).await;
 
     // With more space, all nodes accept messages again without a restart.
     let started = Instant::now();

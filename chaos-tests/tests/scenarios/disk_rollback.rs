@@ -8,15 +8,15 @@ use heliograph_chaos_tests::{
     cluster::{ClusterOptions, LocalCluster},
     wire::{Device, RestClient, register},
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::support::read_metric;
 
 /// Timeout for each step, far longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Fixture {
     cluster: LocalCluster,
@@ -41,14 +41,15 @@ impl Fixture {
         for number in numbers {
             let id = format!("m-{number}");
             let body = json!({ "recipient_id": "bob", "message_id": id, "content": "aGVsbG8=" });
-            loop {
-                let reply = rest.post("/api/v1/messages/send", &body, TIMEOUT).await;
-                if reply.as_ref().is_ok_and(|reply| reply.status == StatusCode::ACCEPTED) {
-                    break;
-                }
-                ensure!(Instant::now() < deadline, "{id} was not accepted: {reply:?}");
-                sleep(POLL_INTERVAL).await;
-            }
+            eventually(
+                &format!("{id} is accepted"),
+                deadline - Instant::now(),
+                async || match rest.post("/api/v1/messages/send", &body, TIMEOUT).await {
+                    Ok(reply) if reply.status == StatusCode::ACCEPTED => Ok(()),
+                    other => Err(other),
+                },
+            )
+            .await;
         }
         Ok(())
     }
@@ -62,16 +63,12 @@ impl Fixture {
         self.cluster.restart(&[2, 3])
     }
 
-    async fn wait_for_alarm(&self, node: u16, kind: &str) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+    async fn wait_for_alarm(&self, node: u16, kind: &str) {
+        eventually(&format!("node {node} raises the {kind} alarm"), TIMEOUT, async || {
             let count = read_metric(&self.cluster, node, "heliograph_cluster_alarms", kind).await;
-            if count.is_ok_and(|count| count > 0.0) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "node {node} raised no {kind} alarm");
-            sleep(POLL_INTERVAL).await;
-        }
+            count.is_ok_and(|count| count > 0.0)
+        })
+        .await;
     }
 
     /// Runs `heliograph cluster salvage` for node 1 as the runbook describes, to recover the
@@ -107,7 +104,7 @@ async fn rolled_back_node_detected_by_peer_does_not_vote() -> Result<()> {
     fixture.cluster.stop_node(3).await?;
     fixture.accept_and_roll_back().await?;
 
-    fixture.wait_for_alarm(2, "disk-rollback").await?;
+    fixture.wait_for_alarm(2, "disk-rollback").await;
     let early = tokio::time::timeout(Duration::from_secs(4), fixture.send(3, 30..42)).await;
     ensure!(early.is_err(), "nodes 2 and 3 accepted messages without node 1");
     fixture.cluster.restart(&[1])?;
@@ -136,7 +133,7 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
         fixture.cluster.wait_ready(node).await?;
     }
     fixture.cluster.restart(&[1])?;
-    fixture.wait_for_alarm(1, "replica-diverged").await?;
+    fixture.wait_for_alarm(1, "replica-diverged").await;
     fixture.cluster.wait_ready(1).await?;
     ensure!(fixture.cluster.status().await?.health != "healthy");
 

@@ -4,10 +4,11 @@ use std::{fs, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::cluster::{ClusterOptions, LocalCluster};
+use heliograph_testkit::eventually;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::Command,
-    time::{Instant, sleep, timeout},
+    time::timeout,
 };
 
 use crate::support::{read_metric, wait_for_not_ready};
@@ -25,20 +26,14 @@ async fn drain_waits_until_stalled_disk_recovers() -> Result<()> {
     // check can notice the problem.
     cluster.disk(1)?.set_rules("modify * stall")?;
     wait_for_not_ready(&cluster, 1, "the disk is stalled").await?;
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually("the stalled node gives up its leaderships", TIMEOUT, async || {
         // The stalled node must respond to the status request itself.
-        let status = cluster.status().await?;
-        ensure!(status.reported_by == 1 && status.health != "healthy", "{status:?}");
-        if status.health == "degraded" && status.nodes[0].leader_count == 0 {
-            break;
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "the stalled node did not give up its leaderships: {status:?}"
-        );
-        sleep(Duration::from_millis(250)).await;
-    }
+        let status = cluster.status().await.unwrap();
+        assert!(status.reported_by == 1 && status.health != "healthy", "{status:?}");
+        let is_done = status.health == "degraded" && status.nodes[0].leader_count == 0;
+        if is_done { Ok(()) } else { Err(status) }
+    })
+    .await;
     ensure!(read_metric(&cluster, 1, "heliograph_cluster_alarms", "disk-stalled").await? == 1.0);
     ensure!(fs::read_to_string(&cluster.node(1)?.log)?.contains("kind=disk-stalled"));
 

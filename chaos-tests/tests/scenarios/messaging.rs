@@ -11,6 +11,7 @@ use heliograph_chaos_tests::{
         AckMode, DeliveredMessage, Device, DialOptions, RestClient, ServerFrame, WsClient, register,
     },
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::time::timeout;
@@ -92,7 +93,7 @@ async fn receive_and_ack(
             let mut socket = WsClient::connect(dial, &to.api_key, AckMode::Explicit).await?;
             let message = next_message(&mut socket).await?;
             socket.send(&json!({"type": "ack", "message_ids": [message.message_id]})).await?;
-            wait_until_empty(node, to).await?;
+            wait_for_pending(node, to, 0).await;
             Ok(message)
         }
     }
@@ -112,17 +113,12 @@ async fn fetch_pending(node: SocketAddr, to: &Device, wait: u64) -> Result<Vec<D
     Ok(serde_json::from_value(reply.body)?)
 }
 
-/// Polls until a mailbox is empty, because an `ack` frame gets no response.
-async fn wait_until_empty(node: SocketAddr, to: &Device) -> Result<()> {
-    let empty = async {
-        while !fetch_pending(node, to, 0).await?.is_empty() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
-    };
-    timeout(TIMEOUT, empty)
-        .await
-        .context("timed out waiting for acknowledged messages to be deleted")?
+/// Polls until `count` messages are pending, because an `ack` frame gets no response.
+async fn wait_for_pending(node: SocketAddr, to: &Device, count: usize) {
+    eventually(&format!("{count} messages are pending"), TIMEOUT, async || {
+        fetch_pending(node, to, 0).await.expect("the fetch should succeed").len() == count
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -243,15 +239,7 @@ async fn backlog_follows_device_across_nodes_and_restart() -> Result<()> {
         }
         socket.send(&json!({"type": "ack", "message_ids": ids[..10]})).await?;
         acked += 10;
-        let acks_applied = async {
-            while fetch_pending(*node, &to, 0).await?.len() != 30 - acked {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Ok::<_, anyhow::Error>(())
-        };
-        timeout(TIMEOUT, acks_applied)
-            .await
-            .context("timed out waiting for acknowledged messages to be deleted")??;
+        wait_for_pending(*node, &to, 30 - acked).await;
     }
     for node in &nodes {
         ensure!(fetch_pending(*node, &to, 0).await?.is_empty());

@@ -18,13 +18,14 @@ use heliograph_chaos_tests::{
     cluster::{ClusterOptions, LocalCluster, heliograph_binary, run_directory},
     wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WsClient, register},
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 use crate::support::read_metric;
@@ -32,7 +33,6 @@ use crate::support::read_metric;
 /// Maximum time for any wait, far longer than any step should take.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: [u16; 3] = [1, 2, 3];
 
 /// File descriptor limit of each node. The idle sockets per node almost reach this limit.
@@ -73,30 +73,20 @@ async fn hold_idle_connection(node: SocketAddr, text: &'static str) {
 
 /// Polls `path` until it returns the expected status. Single requests may fail during the
 /// connection flood.
-async fn wait_for_status(node: SocketAddr, path: &str, expected: StatusCode) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let reply = RestClient::new(node, None).get(path, REQUEST_TIMEOUT).await;
-        if reply.as_ref().is_ok_and(|reply| reply.status == expected) {
-            return Ok(());
+async fn wait_for_status(node: SocketAddr, path: &str, expected: StatusCode) {
+    eventually(&format!("{path} returns {expected}"), TIMEOUT, async || {
+        match RestClient::new(node, None).get(path, REQUEST_TIMEOUT).await {
+            Ok(reply) if reply.status == expected => Ok(()),
+            other => Err(other),
         }
-        ensure!(Instant::now() < deadline, "expected {path} to return {expected}, got {reply:?}");
-        sleep(POLL_INTERVAL).await;
-    }
+    })
+    .await;
 }
 
 /// Reads a metric, retrying requests that fail during the connection flood.
-async fn read_metric_with_retry(cluster: &LocalCluster, node: u16, name: &str) -> Result<f64> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match read_metric(cluster, node, name, "").await {
-            Ok(value) => return Ok(value),
-            Err(error) => {
-                ensure!(Instant::now() < deadline, "cannot read {name} from node {node}: {error:#}")
-            }
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+async fn read_metric_with_retry(cluster: &LocalCluster, node: u16, name: &str) -> f64 {
+    let condition = format!("node {node} reports {name}");
+    eventually(&condition, TIMEOUT, async || read_metric(cluster, node, name, "").await).await
 }
 
 /// Sends `count` messages over an open WebSocket, waiting for each to be accepted.
@@ -153,8 +143,8 @@ async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
     // With all connection slots in use, new clients get 503, but the readiness probe still
     // succeeds.
     for node in &nodes {
-        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::SERVICE_UNAVAILABLE).await?;
-        wait_for_status(*node, "/readyz", StatusCode::OK).await?;
+        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::SERVICE_UNAVAILABLE).await;
+        wait_for_status(*node, "/readyz", StatusCode::OK).await;
     }
     let files = |cluster: &LocalCluster| {
         NODES
@@ -174,11 +164,11 @@ async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
     cluster.status().await.context("the admin API should respond during the flood")?;
     for id in NODES {
         ensure!(
-            read_metric_with_retry(cluster, id, FAIL_SAFE_METRIC).await? == 0.0,
+            read_metric_with_retry(cluster, id, FAIL_SAFE_METRIC).await == 0.0,
             "node {id} entered fail-safe mode as if its disk had failed"
         );
         ensure!(
-            read_metric_with_retry(cluster, id, REJECTED_CONNECTIONS_METRIC).await? > 0.0,
+            read_metric_with_retry(cluster, id, REJECTED_CONNECTIONS_METRIC).await > 0.0,
             "node {id} should have rejected some connections"
         );
         let files = cluster.usage(id)?.open_fds as usize;
@@ -188,7 +178,7 @@ async fn run_connection_flood(cluster: &mut LocalCluster) -> Result<()> {
     drop(idle_tasks);
     // New clients are accepted again once the flood stops.
     for node in &nodes {
-        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::OK).await?;
+        wait_for_status(*node, "/api/v1/gateway/status", StatusCode::OK).await;
     }
     Ok(())
 }

@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
     checker::Verdict, cluster::LocalCluster, wire::RestClient, workload::WorkloadReport,
 };
+use heliograph_testkit::eventually;
 use hyper::StatusCode;
 use rand::{SeedableRng as _, rngs::SmallRng};
-use tokio::time::{Instant, sleep};
 
 /// Environment variable that sets the random seed, to repeat a run.
 const SEED_ENV: &str = "HELIOGRAPH_CHAOS_SEED";
@@ -46,8 +46,6 @@ pub(crate) fn assert_passed(verdict: &Verdict, report: &WorkloadReport) -> Resul
 
 /// Maximum time for one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between polls of a node.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time for any wait, far longer than any step should take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -81,38 +79,29 @@ pub(crate) async fn wait_for_not_ready(
     reason: &str,
 ) -> Result<()> {
     let mut rest = RestClient::new(cluster.node(node)?.http, None);
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let last = rest.get("/readyz", REQUEST_TIMEOUT).await;
-        if let Ok(reply) = &last
-            && reply.status == StatusCode::SERVICE_UNAVAILABLE
-            && reply.body.to_string().contains(reason)
-        {
-            return Ok(());
+    eventually(&format!("/readyz of node {node} reports `{reason}`"), WAIT_TIMEOUT, async || {
+        match rest.get("/readyz", REQUEST_TIMEOUT).await {
+            Ok(reply)
+                if reply.status == StatusCode::SERVICE_UNAVAILABLE
+                    && reply.body.to_string().contains(reason) =>
+            {
+                Ok(())
+            }
+            other => Err(other),
         }
-        ensure!(
-            Instant::now() < deadline,
-            "timed out waiting for /readyz of node {node} to report `{reason}`: {last:?}"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
+    })
+    .await;
+    Ok(())
 }
 
 /// Waits until a node's metric is at least `min`. Errors are retried, because the node may be
 /// restarting.
-pub(crate) async fn wait_for_metric(
-    cluster: &LocalCluster,
-    node: u16,
-    name: &str,
-    min: f64,
-) -> Result<()> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let value = read_metric(cluster, node, name, "").await;
-        if value.as_ref().is_ok_and(|value| *value >= min) {
-            return Ok(());
+pub(crate) async fn wait_for_metric(cluster: &LocalCluster, node: u16, name: &str, min: f64) {
+    eventually(&format!("{name} of node {node} is at least {min}"), WAIT_TIMEOUT, async || {
+        match read_metric(cluster, node, name, "").await {
+            Ok(value) if value >= min => Ok(()),
+            other => Err(other),
         }
-        ensure!(Instant::now() < deadline, "timed out while {name} of node {node} is {value:?}");
-        sleep(POLL_INTERVAL).await;
-    }
+    })
+    .await;
 }

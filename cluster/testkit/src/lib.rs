@@ -6,6 +6,7 @@
 //!   service.
 //! - [`TestEntity`] runs transactions synchronously on one entity.
 //! - [`with_lost_responses`] repeats proposals to check that transactions are idempotent.
+//! - [`eventually`] and [`eventually_blocking`] poll until a condition holds.
 //!
 //! # Examples
 //!
@@ -31,6 +32,7 @@ mod entities;
 mod flaky_backend;
 mod relay;
 mod test_entity;
+mod wait;
 
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ pub use entities::InMemoryEntities;
 pub use flaky_backend::with_lost_responses;
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 pub use test_entity::TestEntity;
+pub use wait::{Attempt, eventually, eventually_blocking, secs};
 
 /// Creates an in-memory cluster. Every third entity proposal is repeated to simulate a lost
 /// response.

@@ -9,9 +9,10 @@ use std::{sync::Arc, time::Duration};
 use allocation_counter::measure;
 use futures_util::future::join_all;
 use heliograph_cluster_api::{AckItem, model::Priority};
+use heliograph_testkit::eventually;
 
 use crate::support::{
-    cluster::{Cluster, NODES, deadline, eventually},
+    cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
     device::{Connection, Device, WINDOW},
 };
 
@@ -83,7 +84,7 @@ impl Traffic {
 
     async fn wait_until_applied(&self) {
         let devices: Vec<_> = self.recipients.iter().map(|bob| Arc::new(bob.id.clone())).collect();
-        eventually("all nodes have the same applied index", || {
+        eventually("all nodes have the same applied index", TEST_TIMEOUT, async || {
             devices.iter().all(|device| {
                 let applied = self.cluster.applied_index(0, device);
                 (1..NODES).all(|node| self.cluster.applied_index(node, device) == applied)

@@ -11,11 +11,12 @@ use heliograph_cluster_api::{
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{Blob, CHUNK_BYTES, MAX_CONTENT_BYTES, Priority, UploadedBlob},
 };
+use heliograph_testkit::eventually;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, WINDOW, ids},
     },
 };
@@ -79,7 +80,10 @@ fn sim_blob_is_deleted_after_message_is_acked() {
         let message = || large_message(&alice, &bob, "m", 500_000);
         let accepted = cluster.relay(0).send(message(), deadline()).await.unwrap();
         assert_eq!((accepted.seq, accepted.duplicate), (1, false));
-        eventually("all replicas have the blob", || cluster.chunk_counts() == [1; NODES]).await;
+        eventually("all replicas have the blob", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [1; NODES]
+        })
+        .await;
         for node in 0..NODES {
             let received = bob.receive(&cluster, node, Duration::ZERO).await;
             assert_eq!(
@@ -88,13 +92,19 @@ fn sim_blob_is_deleted_after_message_is_acked() {
             );
         }
         assert_eq!(bob.acknowledge(&cluster, 1, &["m"]).await, 1);
-        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
+        eventually("all blob chunks are deleted", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [0; NODES]
+        })
+        .await;
         // Chunks of an abandoned upload are deleted after they expire, at the latest on the next
         // startup.
         cluster.stop(2).await;
         cluster.add_orphan_chunk(2, &bob.id, 1);
         cluster.start_node(2).await;
-        eventually("the orphaned chunk is deleted", || cluster.chunk_counts()[2] == 0).await;
+        eventually("the orphaned chunk is deleted", TEST_TIMEOUT, async || {
+            cluster.chunk_counts()[2] == 0
+        })
+        .await;
         let accepted = cluster.relay(2).send(message(), deadline()).await.unwrap();
         assert!(accepted.duplicate);
         let other = NewMessage { content: Bytes::from(vec![7; 500_000]), ..message() };
@@ -118,7 +128,7 @@ fn sim_replica_repairs_missing_and_corrupt_chunks() {
         assert_eq!(cluster.chunk_counts()[offline], 0);
         cluster.start_node(offline).await;
         cluster.wait_until_ready().await;
-        eventually("the restarted node has fetched the missing chunk", || {
+        eventually("the restarted node has fetched the missing chunk", TEST_TIMEOUT, async || {
             cluster.chunk_counts()[offline] == 1
         })
         .await;
@@ -194,7 +204,7 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
                 "wrong blob content on node {node}"
             );
         }
-        eventually("all replicas have all chunks", || {
+        eventually("all replicas have all chunks", TEST_TIMEOUT, async || {
             cluster.chunk_counts() == [chunks.len(); NODES]
         })
         .await;
@@ -206,7 +216,10 @@ fn sim_entity_row_references_blob_uploaded_through_different_nodes() {
             .transact(&album, entities.new_idempotency_key(), deadline(), delete)
             .await
             .unwrap();
-        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
+        eventually("all blob chunks are deleted", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [0; NODES]
+        })
+        .await;
         let deleted = cluster.node(0).blobs().read(&album, &blob, 0..1, deadline()).await;
         assert_eq!(deleted, Err(BlobError::Gone));
     });
@@ -222,7 +235,7 @@ async fn health(cluster: &Cluster) -> ClusterHealth {
 
 async fn wait_for_alarms_to_clear(cluster: &Cluster) {
     let has_no_alarms = |index| cluster.node(index).alarms().list(0).is_empty();
-    eventually("the alarms clear", || (0..NODES).all(has_no_alarms)).await;
+    eventually("the alarms clear", TEST_TIMEOUT, async || (0..NODES).all(has_no_alarms)).await;
     assert_eq!(health(cluster).await, ClusterHealth::Healthy);
 }
 
@@ -243,7 +256,8 @@ async fn lose_every_copy(cluster: &Cluster) {
         has_alarm(cluster, index, AlarmKind::BlobsLost)
             && !has_alarm(cluster, index, AlarmKind::BlobsMissing)
     };
-    eventually("every node reports the loss", || (0..NODES).all(is_raised)).await;
+    eventually("every node reports the loss", TEST_TIMEOUT, async || (0..NODES).all(is_raised))
+        .await;
 }
 
 /// Fetches Bob's unacknowledged messages. Returns one value per message, which is `true` if the
@@ -260,13 +274,15 @@ fn sim_blobs_deleted_on_each_node_are_repaired_without_reads() {
         for index in 0..NODES {
             let deleted = tokio::time::Instant::now();
             cluster.delete_chunks(index);
-            eventually("the node raises the missing blobs alarm", || {
+            eventually("the node raises the missing blobs alarm", TEST_TIMEOUT, async || {
                 has_alarm(&cluster, index, AlarmKind::BlobsMissing)
             })
             .await;
             assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
-            eventually("the deleted chunk is repaired", || cluster.chunk_counts()[index] == 1)
-                .await;
+            eventually("the deleted chunk is repaired", TEST_TIMEOUT, async || {
+                cluster.chunk_counts()[index] == 1
+            })
+            .await;
             assert!(deleted.elapsed() < Duration::from_secs(6), "{:?}", deleted.elapsed());
             wait_for_alarms_to_clear(&cluster).await;
         }
@@ -391,7 +407,10 @@ fn sim_blob_is_repaired_when_no_replica_has_all_chunks() {
             let others = disk.files().into_keys().filter(|key| key.2 as usize != index);
             others.for_each(|key| disk.remove(key));
         }
-        eventually("all replicas have all chunks", || cluster.chunk_counts() == [3; NODES]).await;
+        eventually("all replicas have all chunks", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [3; NODES]
+        })
+        .await;
         lose_every_copy(&cluster).await;
         let lost = blobs.read(&album, &uploaded.blob, 0..1, deadline()).await;
         assert_eq!(lost, Err(BlobError::Lost));

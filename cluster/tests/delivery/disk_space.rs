@@ -11,12 +11,13 @@ use heliograph_cluster_api::{
     entities::{EntityId, EntityKind, Transaction, TxnError},
     model::{DeviceId, Priority},
 };
+use heliograph_testkit::eventually;
 use heliograph_transport::NodeId;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, ids},
     },
 };
@@ -83,10 +84,13 @@ fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let led = || cluster.count_led_by(NodeId(2));
-        eventually("leaders are balanced", || led() > 0).await;
+        eventually("leaders are balanced", TEST_TIMEOUT, async || led() > 0).await;
         cluster.disk_space[1].set_full();
         let started = tokio::time::Instant::now();
-        eventually("the node with the full disk leads no shards", || led() == 0).await;
+        eventually("the node with the full disk leads no shards", TEST_TIMEOUT, async || {
+            led() == 0
+        })
+        .await;
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         let before = terms(&cluster);
         tokio::time::sleep(REBALANCE_WAIT).await;
@@ -97,7 +101,7 @@ fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
         );
         alice.send(&cluster, 1, &bob, "m").await.unwrap();
         cluster.disk_space[1].reset();
-        eventually("the node leads a shard again", || led() > 0).await;
+        eventually("the node leads a shard again", TEST_TIMEOUT, async || led() > 0).await;
     });
 }
 

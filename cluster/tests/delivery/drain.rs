@@ -8,13 +8,14 @@ use heliograph_cluster_api::{
     CloseReason, Principal, PushSink, RelayError, RelayHealth, ResumeHint, RevokeScope,
     admin::ClusterHealth, model::Priority,
 };
+use heliograph_testkit::{eventually, secs};
 use heliograph_transport::NodeId;
 
 use crate::{
     seeds::seeds_or,
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Connection, Device, PushQueue, WINDOW, ids},
     },
 };
@@ -125,7 +126,7 @@ async fn drain_and_get_hint(cluster: &Cluster) -> (Principal, ResumeHint) {
     let principal = bob.authenticate(cluster, 0).await.unwrap();
     cluster.node(0).drain(Duration::from_secs(5)).await;
     let mut hint = None;
-    eventually("a resume hint is available", || {
+    eventually("a resume hint is available", TEST_TIMEOUT, async || {
         hint = cluster.relay(0).resume_hint(&principal);
         hint.is_some()
     })
@@ -197,12 +198,10 @@ fn sim_messages_reported_on_resume_are_ackable_and_not_redelivered() {
         let first = heliograph_cluster_api::AckItem::Seq(Priority::Normal, 1);
         assert_eq!(connection.session.acknowledge(&[first]), 1);
         drop(connection);
-        let mut remaining = Vec::new();
-        let wait_deadline = deadline();
-        while remaining != ["m2", "m3", "m4"] {
-            assert!(tokio::time::Instant::now() < wait_deadline, "{remaining:?}");
-            remaining = ids(&bob.receive(&cluster, 2, Duration::ZERO).await);
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("only the unacknowledged messages remain", secs(10), async || {
+            let remaining = ids(&bob.receive(&cluster, 2, Duration::ZERO).await);
+            if remaining == ["m2", "m3", "m4"] { Ok(()) } else { Err(remaining) }
+        })
+        .await;
     });
 }

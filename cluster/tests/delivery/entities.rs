@@ -21,13 +21,14 @@ use heliograph_cluster_api::{
     },
     model::DeviceId,
 };
+use heliograph_testkit::{eventually, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::Device,
     },
 };
@@ -184,16 +185,19 @@ fn sim_failing_message_does_not_block_other_entities() {
             .transact(&list("teller"), entities.new_idempotency_key(), deadline(), post)
             .await
             .unwrap();
-        while read_numbers(&entities, &free).await.is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the other entity receives its message", secs(1), async || {
+            !read_numbers(&entities, &free).await.is_empty()
+        })
+        .await;
         assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
         // The message behind the failing message is delivered after the failing message has moved
         // to the dead-letter queue.
-        while read_numbers(&entities, &blocked).await != [1, 2] {
-            assert!(started.elapsed() < Duration::from_secs(10));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually(
+            "the blocked entity receives its messages",
+            secs(10) - started.elapsed(),
+            async || read_numbers(&entities, &blocked).await == [1, 2],
+        )
+        .await;
         assert!(
             started.elapsed() > Duration::from_secs(1),
             "the failing message should be retried before it is dead-lettered"
@@ -204,15 +208,11 @@ fn sim_failing_message_does_not_block_other_entities() {
 /// Waits until the dead-letter queue holds at least one message. Returns all issues that need an
 /// operator's decision.
 async fn wait_for_dead_letters(admin: &dyn ClusterAdmin) -> PendingIssues {
-    let started = Instant::now();
-    loop {
-        let dead_letters = admin.pending_issues(deadline()).await.unwrap();
-        if !dead_letters.dead_letters.is_empty() {
-            return dead_letters;
-        }
-        assert!(started.elapsed() < Duration::from_secs(20));
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("a message is dead-lettered", secs(20), async || {
+        let issues = admin.pending_issues(deadline()).await.unwrap();
+        if issues.dead_letters.is_empty() { Err(issues) } else { Ok(issues) }
+    })
+    .await
 }
 
 #[test]
@@ -406,7 +406,7 @@ fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
         upgrade(&mut cluster, 2).await;
         assert_eq!(admin.status(deadline()).await.unwrap().upgrade, Some(UpgradeStatus::default()));
         finish().await.unwrap();
-        eventually("the feature is enabled on all nodes", || {
+        eventually("the feature is enabled on all nodes", TEST_TIMEOUT, async || {
             let features = |index| cluster.node(index).topology().map(|topology| topology.features);
             (0..NODES).all(|index| features(index).is_some_and(|enabled| enabled & LIMITS != 0))
         })
@@ -427,14 +427,10 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
         Ok::<_, TxnError>(())
     };
     entities.transact(&list(from), entities.new_idempotency_key(), deadline(), post).await.unwrap();
-    let started = Instant::now();
-    while read_numbers(&entities, &list(to)).await != [number] {
-        assert!(
-            started.elapsed() < Duration::from_secs(10),
-            "timed out waiting for {to} to receive the message"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually(&format!("{to} receives the message"), secs(10), async || {
+        read_numbers(&entities, &list(to)).await == [number]
+    })
+    .await;
 }
 
 /// Checks that messages from one shard to another still arrive when the two shards disagree about

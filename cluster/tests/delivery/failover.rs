@@ -3,13 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::{CloseReason, RelayError, RevokeScope, model::Priority};
+use heliograph_testkit::{eventually, secs};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Connection, Device, WINDOW, by_id},
     },
 };
@@ -65,14 +66,10 @@ fn sim_leader_crash_during_delivery_causes_no_loss_or_duplicates() {
 }
 
 async fn wait_until_empty(cluster: &Cluster, node: usize, device: &Device) {
-    let wait_deadline = Instant::now() + Duration::from_secs(30);
-    while !device.receive(cluster, node, Duration::ZERO).await.is_empty() {
-        assert!(
-            Instant::now() < wait_deadline,
-            "timed out waiting for acknowledged messages to be deleted"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("acknowledged messages are deleted", secs(30), async || {
+        device.receive(cluster, node, Duration::ZERO).await.is_empty()
+    })
+    .await;
 }
 
 #[test]
@@ -254,9 +251,13 @@ fn sim_sends_fail_without_quorum_and_succeed_after_recovery() {
             started.elapsed() < Duration::from_millis(4100),
             "the send should fail at its deadline"
         );
-        eventually("the node without a quorum reports that it is not ready", || {
-            cluster.node(0).not_ready_reason().is_some_and(|reason| reason.contains("leaders"))
-        })
+        eventually(
+            "the node without a quorum reports that it is not ready",
+            TEST_TIMEOUT,
+            async || {
+                cluster.node(0).not_ready_reason().is_some_and(|reason| reason.contains("leaders"))
+            },
+        )
         .await;
         assert!(
             started.elapsed() < Duration::from_secs(8),
@@ -269,9 +270,11 @@ fn sim_sends_fail_without_quorum_and_succeed_after_recovery() {
         connection.wait_for_messages(2).await;
         let seqs: BTreeSet<_> = connection.received.iter().map(|message| message.seq).collect();
         assert_eq!(seqs.len(), 2);
-        eventually("the connection has no pending close or other notice", || {
-            connection.read().is_empty()
-        })
+        eventually(
+            "the connection has no pending close or other notice",
+            TEST_TIMEOUT,
+            async || connection.read().is_empty(),
+        )
         .await;
     });
 }
@@ -286,7 +289,7 @@ fn sim_isolated_leader_of_all_shards_reports_not_ready() {
         assert_eq!(cluster.count_led_by(NodeId(2)) + cluster.count_led_by(NodeId(3)), 0);
         cluster.crash(1);
         cluster.crash(2);
-        eventually("the isolated leader reports that it is not ready", || {
+        eventually("the isolated leader reports that it is not ready", TEST_TIMEOUT, async || {
             cluster.node(0).not_ready_reason().is_some_and(|reason| reason.contains("leaders"))
         })
         .await;

@@ -6,12 +6,13 @@ use heliograph_cluster_api::{
     AckItem, ApiKey, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome, Push, PushSink,
     Registration, RegistrationProof, RelayError, RelayHealth, RevokeScope, model::Priority,
 };
+use heliograph_testkit::{eventually, secs};
 use tokio::time::Instant;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, PushQueue, WINDOW, by_id, ids},
     },
 };
@@ -84,14 +85,7 @@ fn sim_acks_share_log_entries_with_following_messages() {
 
 /// Waits until the device has no pending messages.
 async fn wait_until_empty(cluster: &Cluster, node: usize, device: &Device) {
-    let wait_deadline = deadline();
-    while !device.receive(cluster, node, Duration::ZERO).await.is_empty() {
-        assert!(
-            Instant::now() < wait_deadline,
-            "timed out waiting for acknowledged messages to be deleted"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_for_pending(cluster, node, device, 0).await;
 }
 
 #[test]
@@ -126,14 +120,10 @@ fn sim_device_switching_nodes_receives_backlog_in_order() {
 }
 
 async fn wait_for_pending(cluster: &Cluster, node: usize, device: &Device, count: usize) {
-    let wait_deadline = deadline();
-    while device.receive(cluster, node, Duration::ZERO).await.len() != count {
-        assert!(
-            Instant::now() < wait_deadline,
-            "timed out waiting for exactly {count} pending messages"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually(&format!("exactly {count} messages are pending"), secs(10), async || {
+        device.receive(cluster, node, Duration::ZERO).await.len() == count
+    })
+    .await;
 }
 
 #[test]
@@ -168,7 +158,7 @@ fn sim_window_limits_pushes_and_full_queue_closes_connection() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(matches!(queue.take()[..], [Push::Ephemeral(_)]));
         let mut last_push = None;
-        eventually("the connection receives a close", || {
+        eventually("the connection receives a close", TEST_TIMEOUT, async || {
             last_push = queue.take().pop();
             last_push.is_some()
         })
@@ -401,7 +391,7 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
                     );
                 }
                 let mut received = Vec::new();
-                eventually("the ephemeral frames arrive", || {
+                eventually("the ephemeral frames arrive", TEST_TIMEOUT, async || {
                     received.extend(connection.queue.take().into_iter().map(|push| match push {
                         Push::Ephemeral(payload) => payload[0],
                         other => panic!("expected an ephemeral frame, got {other:?}"),

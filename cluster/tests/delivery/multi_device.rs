@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{DeviceLink, NewMessage, model::Priority};
+use heliograph_testkit::{eventually, secs};
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, WINDOW, ids},
     },
 };
@@ -56,14 +57,11 @@ fn sim_linked_device_gets_each_copy_once_despite_leader_crash() {
         connection.wait_for_messages(20).await;
         assert!(connection.received.iter().all(|copy| copy.content.starts_with(b"phone-0:m")));
         for pair in phones.chunks(2) {
-            let mut received = pair[1].receive(&cluster, survivor, Duration::ZERO).await;
-            for _ in 0..100 {
-                if received.len() >= 20 {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                received = pair[1].receive(&cluster, survivor, Duration::ZERO).await;
-            }
+            let received = eventually("all copies arrive", secs(10), async || {
+                let received = pair[1].receive(&cluster, survivor, Duration::ZERO).await;
+                if received.len() >= 20 { Ok(received) } else { Err(ids(&received)) }
+            })
+            .await;
             let mut message_ids = ids(&received);
             message_ids.dedup();
             assert_eq!(message_ids.len(), 20, "{message_ids:?}");
@@ -104,14 +102,11 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
         let copy = &connection.received[0].content;
         assert!(copy.starts_with(b"phone-0:x") && copy.len() == BYTES + 8);
         for (number, phone) in phones.iter().enumerate().skip(1).step_by(2) {
-            let mut received = Vec::new();
-            for _ in 0..100 {
-                received = phone.receive(&cluster, survivor, Duration::ZERO).await;
-                if received.len() >= 2 {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+            let received = eventually("both copies arrive", secs(10), async || {
+                let received = phone.receive(&cluster, survivor, Duration::ZERO).await;
+                if received.len() >= 2 { Ok(received) } else { Err(ids(&received)) }
+            })
+            .await;
             let lengths: Vec<_> = received.iter().map(|copy| copy.content.len()).collect();
             assert_eq!(lengths, [BYTES + 8, 5 + 8], "phone-{number}");
             let message_ids = ids(&received);
@@ -119,6 +114,9 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
             assert_eq!(phone.acknowledge(&cluster, survivor, &message_ids).await, 2);
         }
         cluster.start_node(leader).await;
-        eventually("all blob chunks are deleted", || cluster.chunk_counts() == [0; NODES]).await;
+        eventually("all blob chunks are deleted", TEST_TIMEOUT, async || {
+            cluster.chunk_counts() == [0; NODES]
+        })
+        .await;
     });
 }

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::select_all;
 use heliograph_cluster_api::{ContactChange, DeliveryWindow, PushSink, model::Priority};
+use heliograph_testkit::eventually;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Connection, Device, PushQueue, WINDOW, by_id},
     },
 };
@@ -47,7 +48,7 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
             number += 1;
             (number - 1) % 7 != 5
         });
-        eventually("all unexpired messages arrive", || {
+        eventually("all unexpired messages arrive", TEST_TIMEOUT, async || {
             let before = connection.received.len();
             connection.read();
             // Reading has made space in the connection's outgoing queue, so tell the session to

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use heliograph_testkit::eventually;
 use tokio::time::timeout;
 
 use crate::{
     simulate,
-    support::cluster::{Cluster, eventually},
+    support::cluster::{Cluster, TEST_TIMEOUT},
 };
 
 /// Delay added to each read of the Raft log. It is longer than the interval at which a node checks
@@ -27,6 +28,9 @@ fn sim_slow_opening_replica_is_started_only_once() {
         cluster.start_node(0).await;
         let failed = timeout(OBSERVATION_PERIOD, cluster.node(0).failed()).await;
         assert!(failed.is_err(), "the node failed: {failed:?}");
-        eventually("the node is ready", || cluster.node(0).not_ready_reason().is_none()).await;
+        eventually("the node is ready", TEST_TIMEOUT, async || {
+            cluster.node(0).not_ready_reason().is_none()
+        })
+        .await;
     });
 }

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::{FetchOptions, Relay, RelayError, model::Priority};
+use heliograph_testkit::eventually;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, by_id, ids},
     },
 };
@@ -110,7 +111,10 @@ async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
         let endpoint = endpoints.lock()[node].take().expect("the node's endpoint should be open");
         // Wait until the node has completed its requests in flight, as a production node does
         // before it closes its client port.
-        eventually("the requests in flight complete", || Arc::strong_count(&endpoint) == 1).await;
+        eventually("the requests in flight complete", TEST_TIMEOUT, async || {
+            Arc::strong_count(&endpoint) == 1
+        })
+        .await;
         drop(endpoint);
         cluster.stop(node).await;
         cluster.start_node(node).await;

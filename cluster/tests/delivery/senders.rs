@@ -7,11 +7,12 @@ use heliograph_cluster_api::{
     MessageStatus, Push, QuotaCheck, RelayError,
     model::{DeviceId, MessageId, Priority},
 };
+use heliograph_testkit::eventually;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::{Device, WINDOW, by_id, ids},
     },
 };
@@ -160,7 +161,7 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
             connection.queue.take().iter().filter(|push| matches!(push, Push::Ephemeral(_))).count()
         };
         let mut received = 0;
-        eventually("both forwarded frames arrive", || {
+        eventually("both forwarded frames arrive", TEST_TIMEOUT, async || {
             received += calls();
             received == 2
         })
@@ -202,13 +203,17 @@ fn sim_sender_can_query_status_and_cancel_messages() {
 
             let mut connection = bob.connect(&cluster, (node + 1) % NODES, WINDOW).await;
             let mut skipped = Vec::new();
-            eventually("the message and the cancellation notice arrive", || {
-                skipped.extend(connection.read());
-                // Expect one "skipped" notice for this iteration's canceled message. From the
-                // second iteration on, the previous iteration's notice arrives again too, because
-                // Bob has acknowledged no later message.
-                connection.received.len() == 1 && skipped.len() == 1 + node.min(1)
-            })
+            eventually(
+                "the message and the cancellation notice arrive",
+                TEST_TIMEOUT,
+                async || {
+                    skipped.extend(connection.read());
+                    // Expect one "skipped" notice for this iteration's canceled message. From the
+                    // second iteration on, the previous iteration's notice arrives again too, because
+                    // Bob has acknowledged no later message.
+                    connection.received.len() == 1 && skipped.len() == 1 + node.min(1)
+                },
+            )
             .await;
             let is_cancel_notice =
                 |push: &Push| matches!(push, Push::Skipped { reason: "cancelled", .. });

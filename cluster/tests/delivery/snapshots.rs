@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use heliograph_cluster::CheckpointConfig;
 use heliograph_cluster_api::{NewMessage, model::Priority};
+use heliograph_testkit::eventually;
 use tokio::time::Instant;
 
 use crate::{
     simulate,
     support::{
         bulk_faults::BulkLaneFaults,
-        cluster::{Cluster, NODES, deadline, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::Device,
     },
 };
@@ -67,9 +68,11 @@ impl Fixture {
             cluster.relay(leader).send(message, deadline()).await.unwrap();
         }
         let leader = cluster.wait_for_leader(&bob.id).await;
-        eventually("the leader has purged entries that the follower needs", || {
-            cluster.log_range(leader, &bob.id).0 > 50
-        })
+        eventually(
+            "the leader has purged entries that the follower needs",
+            TEST_TIMEOUT,
+            async || cluster.log_range(leader, &bob.id).0 > 50,
+        )
         .await;
         Self { cluster, bulk_faults, alice, bob, leader, lagging }
     }
@@ -77,8 +80,10 @@ impl Fixture {
     /// Waits until the lagging follower has applied as much as the leader.
     async fn wait_for_catch_up(&self) {
         let applied = |index: usize| self.cluster.applied_index(index, &self.bob.id);
-        eventually("the follower catches up", || applied(self.lagging) >= applied(self.leader))
-            .await;
+        eventually("the follower catches up", TEST_TIMEOUT, async || {
+            applied(self.lagging) >= applied(self.leader)
+        })
+        .await;
     }
 }
 
@@ -88,8 +93,10 @@ fn sim_interrupted_snapshot_transfer_resumes() {
         let mut fixture = Fixture::new(seed).await;
         fixture.bulk_faults.fail_after(5);
         fixture.cluster.start_node(fixture.lagging).await;
-        eventually("the snapshot transfer is interrupted", || fixture.bulk_faults.lost() >= 3)
-            .await;
+        eventually("the snapshot transfer is interrupted", TEST_TIMEOUT, async || {
+            fixture.bulk_faults.lost() >= 3
+        })
+        .await;
         let (before, _) = fixture.bulk_faults.chunks();
         assert!(before > 0, "some chunks should arrive before the interruption");
         fixture.bulk_faults.heal();
@@ -106,8 +113,10 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
         let mut fixture = Fixture::new(seed).await;
         fixture.bulk_faults.fail_after(5);
         fixture.cluster.start_node(fixture.lagging).await;
-        eventually("the snapshot transfer is interrupted", || fixture.bulk_faults.lost() >= 1)
-            .await;
+        eventually("the snapshot transfer is interrupted", TEST_TIMEOUT, async || {
+            fixture.bulk_faults.lost() >= 1
+        })
+        .await;
         fixture.cluster.crash(fixture.lagging);
         fixture.bulk_faults.heal();
         fixture.cluster.start_node(fixture.lagging).await;
@@ -271,13 +280,21 @@ fn sim_entry_count_triggers_snapshots_and_transfers_are_serialized() {
         }
         for mailbox in mailboxes {
             let is_purged = || cluster.log_range(leader, &mailbox.id).0 > 50;
-            eventually("the leader has purged entries that the follower needs", is_purged).await;
+            eventually(
+                "the leader has purged entries that the follower needs",
+                TEST_TIMEOUT,
+                async || is_purged(),
+            )
+            .await;
         }
         bulk_faults.set_delay(Duration::from_secs(1));
         cluster.start_node(lagging).await;
         for mailbox in mailboxes {
             let applied = |index: usize| cluster.applied_index(index, &mailbox.id);
-            eventually("the follower catches up", || applied(lagging) >= applied(leader)).await;
+            eventually("the follower catches up", TEST_TIMEOUT, async || {
+                applied(lagging) >= applied(leader)
+            })
+            .await;
         }
         assert_eq!(bulk_faults.max_in_flight(), 1);
     });

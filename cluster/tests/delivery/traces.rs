@@ -8,12 +8,13 @@ use std::{
 
 use heliograph_cluster::Tracer;
 use heliograph_cluster_api::{AttributeValue, Span, TraceSink, TraceStage};
+use heliograph_testkit::eventually;
 use parking_lot::Mutex;
 
 use crate::{
     simulate,
     support::{
-        cluster::{Cluster, NODES, eventually},
+        cluster::{Cluster, NODES, TEST_TIMEOUT},
         device::{Device, WINDOW, by_id},
     },
 };
@@ -79,7 +80,7 @@ fn sim_message_has_one_trace_across_all_nodes() {
         expected.push((TraceStage::Store, leader));
         expected.extend((0..NODES).flat_map(|node| [(TraceStage::Disk, node); 2]));
         expected.extend([(TraceStage::Deliver, 2), (TraceStage::Acknowledge, 2)]);
-        eventually("all stages of the trace are recorded", || {
+        eventually("all stages of the trace are recorded", TEST_TIMEOUT, async || {
             recorder.traces().into_values().collect::<Vec<_>>() == [expected.clone()]
         })
         .await;

@@ -21,6 +21,7 @@ use heliograph_cluster_api::{
     },
     model::{DeviceId, MessageId, Priority},
 };
+use heliograph_testkit::eventually;
 use rand::{Rng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -243,22 +244,15 @@ pub(crate) async fn wait_for_watchers(
     observed: &ObservedBalances,
     max_wait: Duration,
 ) {
-    let deadline = Instant::now() + max_wait;
-    loop {
+    eventually("the watchers observe the final balances", max_wait, async || {
         let client = clients.borrow().iter().flatten().next().cloned();
         let (_, entities) = client.expect("at least one node should be running");
         let accounts = read_accounts(&entities).await.into_iter().map(|(balance, _)| balance);
         let accounts = accounts.enumerate().collect::<BTreeMap<_, _>>();
-        if *observed.borrow() == accounts {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "watchers observed {:?}, expected {accounts:?}",
-            observed.borrow()
-        );
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        let observed = observed.borrow().clone();
+        if observed == accounts { Ok(()) } else { Err((observed, accounts)) }
+    })
+    .await;
 }
 
 /// Returns `true` if the outcome of any money transfer is still unknown.

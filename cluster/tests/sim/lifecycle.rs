@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::{NodeFailure, model::ShardId};
+use heliograph_testkit::{eventually, secs};
 
 use crate::{
     for_each_seed,
@@ -47,15 +48,7 @@ fn sim_small_replicas_move_within_seconds() {
             world.wait_for_features().await;
             world.add_node().await;
             world.start_removal(0).await;
-            let start = tokio::time::Instant::now();
-            while world.has_replicas(0) {
-                let elapsed = start.elapsed();
-                assert!(
-                    elapsed < Duration::from_secs(4),
-                    "seed {seed}: five moves should take under 4 s, took {elapsed:?}"
-                );
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+            eventually("five replicas have moved", secs(4), async || !world.has_replicas(0)).await;
         });
     });
 }

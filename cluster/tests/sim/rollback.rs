@@ -9,6 +9,7 @@ use heliograph_cluster_api::admin::{
     ClusterHealth,
     SalvageAction::{Discard, ForceDiscard, Replay},
 };
+use heliograph_testkit::{eventually, secs};
 use rand::Rng as _;
 use tokio::time::sleep;
 
@@ -184,12 +185,7 @@ fn sim_diverged_replica_that_was_replaced_meanwhile_is_quarantined() {
             let mut world = start_forked_cluster(seed).await;
             world.add_node().await;
             world.start_removal(0).await;
-            for _ in 0..100 {
-                if world.has_replicas(0) {
-                    sleep(Duration::from_secs(1)).await;
-                }
-            }
-            assert!(!world.has_replicas(0), "seed {seed}");
+            eventually("all replicas have moved", secs(100), async || !world.has_replicas(0)).await;
             rejoin_diverged_node(&mut world).await;
             salvage_and_verify(&world).await;
         });

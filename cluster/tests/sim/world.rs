@@ -31,6 +31,7 @@ use heliograph_storage::{
     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryKeyDisk, MemoryLog, MemoryLogDisk,
     MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
+use heliograph_testkit::eventually;
 use heliograph_transport::{Capabilities, NodeId, ProtocolRange, SimFabric};
 use parking_lot::Mutex;
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
@@ -379,16 +380,15 @@ impl World {
     /// Waits until every running node knows that all optional cluster features of this release are
     /// enabled.
     pub(crate) async fn wait_for_features(&self) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while self.features().iter().any(|features| *features != SUPPORTED_FEATURES) {
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: timed out waiting for all features, enabled: {:?}",
-                self.seed,
-                self.features()
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        eventually("all features are enabled", SETTLE_TIMEOUT, async || {
+            let enabled = self.features();
+            if enabled.iter().all(|bits| *bits == SUPPORTED_FEATURES) {
+                Ok(())
+            } else {
+                Err(enabled)
+            }
+        })
+        .await;
     }
 
     /// Waits until the node with this index stops because of a fatal error, and returns that error.
@@ -415,22 +415,15 @@ impl World {
 
     /// Waits until every shard has a leader, and all nodes lead about the same number of shards.
     pub(crate) async fn wait_until_balanced(&self) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        loop {
+        eventually("leaders are balanced", SETTLE_TIMEOUT, async || {
             let leader_counts: Vec<usize> =
                 (0..self.node_count()).map(|index| self.leader_count(index)).collect();
             let (min, max) =
                 (leader_counts.iter().min().unwrap(), leader_counts.iter().max().unwrap());
-            if leader_counts.iter().sum::<usize>() == usize::from(SHARDS) && max - min <= 1 {
-                return;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: leaders are not balanced, leaders per node: {leader_counts:?}",
-                self.seed
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            let all_led = leader_counts.iter().sum::<usize>() == usize::from(SHARDS);
+            if all_led && max - min <= 1 { Ok(()) } else { Err(leader_counts) }
+        })
+        .await;
     }
 
     /// Returns the node that holds the shard's leader lease. Panics if there is none.
@@ -452,16 +445,11 @@ impl World {
     /// Waits until every shard has a leader with a lease, and returns the elapsed time.
     pub(crate) async fn wait_for_leaders(&self) -> Duration {
         let start = Instant::now();
-        while (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>()
-            < usize::from(SHARDS)
-        {
-            assert!(
-                start.elapsed() < SETTLE_TIMEOUT,
-                "seed {}: timed out waiting for shard leaders",
-                self.seed
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("every shard has a leader", SETTLE_TIMEOUT, async || {
+            (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>()
+                >= usize::from(SHARDS)
+        })
+        .await;
         start.elapsed()
     }
 

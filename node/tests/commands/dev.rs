@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use heliograph_testkit::{eventually_blocking, secs};
+
 use crate::support::{self, DevCluster, HttpClient};
 
 /// Returns the JSON body of a message to `bob` with the content "hello".
@@ -18,7 +20,7 @@ fn message_ids(body: &serde_json::Value) -> Vec<String> {
 
 /// Polls `node` until the ids of Bob's pending messages equal `expected`.
 fn wait_for_pending(node: &HttpClient, bob: &str, expected: &[&str]) {
-    support::eventually(30, || {
+    eventually_blocking(secs(30), || {
         let response = node.get("/api/v1/messages/receive/bob", bob);
         let found =
             response.filter(|(status, _)| *status == 200).map(|(_, body)| message_ids(&body));
@@ -44,9 +46,11 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
     dev.wait_for_line("node 2 exited (signal: 9");
     dev.wait_for_line("2 nodes are still running. To restart the stopped node:\n  kill -USR1 ");
     wait_for_pending(&c, &bob, &["m1"]);
-    support::eventually(30, || match a.post("/api/v1/messages/send", &alice, &message("m2")) {
-        Some((202, _)) => Ok(()),
-        other => Err(other),
+    eventually_blocking(secs(30), || {
+        match a.post("/api/v1/messages/send", &alice, &message("m2")) {
+            Some((202, _)) => Ok(()),
+            other => Err(other),
+        }
     });
     wait_for_pending(&c, &bob, &["m1", "m2"]);
     assert!(b.get("/livez", "").is_none(), "a killed node should not restart automatically");
@@ -141,7 +145,7 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     // print the reason.
     dev.kill();
     let lock = open_lock_file(&data_dir);
-    support::eventually(30, || lock.try_lock().map_err(|error| error.to_string()));
+    eventually_blocking(secs(30), || lock.try_lock().map_err(|error| error.to_string()));
     let (code, output) = DevCluster::start(dir.path(), 1).wait_for_failure();
     assert_eq!(code, Some(7), "{output}");
     assert!(output.contains("node 1 exited (exit status: 4) before the cluster was"), "{output}");

@@ -11,12 +11,13 @@ use std::{
     time::Duration,
 };
 
-use heliograph_client::{Client, ClientConfig, ClientError, MeshUser};
+use heliograph_client::{Client, ClientConfig, MeshUser};
 use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, Seed, start};
+use heliograph_testkit::{eventually, eventually_blocking, secs};
 use hyper::Method;
 use rustls::version::TLS12;
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
     support::{self, DevCluster, TestProcess, kill, utf8},
@@ -28,19 +29,6 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(90);
 const MESSAGES_PER_USER: usize = 3;
 const PLANS: &str = r#"[{name="free",messages=5},{name="wanderer",messages=50}]"#;
-
-/// Retries `request` until it succeeds or `TIMEOUT` passes. Requests fail until the gateway has
-/// heard from the radio, and while a node is down.
-async fn retry<T>(mut request: impl AsyncFnMut() -> Result<T, ClientError>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match request().await {
-            Ok(response) => return response,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        sleep(Duration::from_millis(200)).await;
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn web_messages_reach_radios_once_despite_node_kill() {
@@ -65,13 +53,19 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
         let client = Client::new(&nodes[node].url, &ClientConfig::default()).unwrap();
         let secret = [u8::try_from(node).unwrap(); 16];
         let sign_in = async || MeshUser::sign_in(client.clone(), &secret, "Ann").await;
-        users.push((retry(sign_in).await, radios.node_numbers()[radio].to_string()));
+        users.push((
+            eventually("the request succeeds", TIMEOUT, sign_in).await,
+            radios.node_numbers()[radio].to_string(),
+        ));
     }
     for (index, (user, radio)) in users.iter().enumerate() {
         for text in 0..MESSAGES_PER_USER {
             let text = format!("{index}-{text}");
-            let encrypted = retry(async || user.encrypt(radio, &text, &text).await).await;
-            retry(async || user.send(&encrypted).await).await;
+            let encrypted = eventually("the request succeeds", TIMEOUT, async || {
+                user.encrypt(radio, &text, &text).await
+            })
+            .await;
+            eventually("the request succeeds", TIMEOUT, async || user.send(&encrypted).await).await;
         }
     }
     let mut received = BTreeMap::<String, u32>::new();
@@ -93,7 +87,7 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
         let (mut cursor, mut delivered) = (0, 0);
         while delivered < MESSAGES_PER_USER {
             let request = async || user.changes(cursor, Duration::from_secs(5)).await;
-            let (messages, next) = retry(request).await;
+            let (messages, next) = eventually("the request succeeds", TIMEOUT, request).await;
             delivered += messages.iter().filter(|message| message.state == "DELIVERED").count();
             assert!(messages.iter().all(|message| message.text.is_some()));
             cursor = next;
@@ -115,7 +109,7 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     let account = user.node_id();
     let target = ["--account", &account, "--data-dir", dir.to_str().unwrap()];
     // Retry, because the killed node may still be restarting.
-    let history = support::eventually(60, || run_mesh(&["message", "0-0"], &target));
+    let history = eventually_blocking(secs(60), || run_mesh(&["message", "0-0"], &target));
     let words: Vec<_> = history.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "gateway:"], "{history}");
     assert!(history.contains("reported by the radio") && history.contains(gateway), "{history}");
@@ -123,11 +117,11 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     assert!(unknown.contains("no message with this id"), "{unknown}");
 
     let request = async || user.call(Method::GET, "billing/subscription", None, None).await;
-    assert_eq!(retry(request).await["messages_left"], 2);
+    assert_eq!(eventually("the request succeeds", TIMEOUT, request).await["messages_left"], 2);
     run_mesh(&["refund", "--messages", "2"], &target).unwrap();
-    assert_eq!(retry(request).await["messages_left"], 4);
+    assert_eq!(eventually("the request succeeds", TIMEOUT, request).await["messages_left"], 4);
     run_mesh(&["grant", "--plan", "wanderer"], &target).unwrap();
-    assert_eq!(retry(request).await["messages_left"], 50);
+    assert_eq!(eventually("the request succeeds", TIMEOUT, request).await["messages_left"], 50);
 }
 
 /// Connects like Meshtastic firmware, with TLS 1.2 and MQTT 3.1.1. Returns the connection, or the
@@ -171,7 +165,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
     let list = || run_mesh(&["gateway", "list"], &target);
     let gateway = |verb| run_mesh(&["gateway", verb, RADIO], &target);
-    assert!(support::eventually(60, list).contains("no gateway has connected yet"));
+    assert!(eventually_blocking(secs(60), list).contains("no gateway has connected yet"));
 
     // Let a shell split the printed command, to get the arguments that the `meshtastic` CLI would
     // receive.
@@ -190,7 +184,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
         "a wrong password should be rejected"
     );
     let _connection = mqtt_connect(&tls, mqtt, login).unwrap();
-    support::eventually(30, || {
+    eventually_blocking(secs(30), || {
         list().and_then(|listing| listing.contains(RADIO).then_some(()).ok_or(listing))
     });
     for (verb, is_paused) in [("pause", true), ("resume", false)] {

@@ -1,7 +1,6 @@
 //! Test helpers for running `heliograph` processes and sending HTTP requests to them.
 
 use std::{
-    fmt::Debug,
     io::{BufRead as _, BufReader, Read, Write as _},
     net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket},
     path::Path,
@@ -15,6 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use heliograph_testkit::{eventually_blocking, secs};
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper_util::rt::TokioIo;
@@ -22,7 +22,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Maximum time for a cluster to become ready. Allows for debug builds on a busy machine.
-const READY_TIMEOUT_SECONDS: u64 = 150;
+const READY_TIMEOUT: Duration = secs(150);
 
 /// Maximum number of bytes of each node's log to print when a test fails.
 const MAX_PRINTED_LOG_BYTES: usize = 256 << 10;
@@ -35,30 +35,6 @@ pub(crate) const GROUPS: usize = SHARDS + 1;
 /// The Ed25519 public key from RFC 8032, test 1. Arbitrary 32 bytes are not always a valid key.
 pub(crate) const PUBLIC_KEY: &str =
     "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
-
-/// Repeats `attempt` until it succeeds. Panics with the last error after about `seconds` seconds.
-pub(crate) fn eventually<T, E: Debug>(
-    seconds: u64,
-    mut attempt: impl FnMut() -> Result<T, E>,
-) -> T {
-    let mut attempts_left = seconds * 10;
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) if attempts_left == 0 => {
-                panic!("condition not met within {seconds} s: {error:?}")
-            }
-            Err(_) => attempts_left -= 1,
-        }
-        sleep_poll_interval();
-    }
-}
-
-/// Sleeps for 100 ms between polls of another process.
-#[expect(clippy::disallowed_methods, reason = "polls another process, with a deadline")]
-fn sleep_poll_interval() {
-    thread::sleep(Duration::from_millis(100));
-}
 
 /// Sleeps for `duration`. Use this only when the test needs time itself to pass.
 #[expect(clippy::disallowed_methods, reason = "there is no event to wait for")]
@@ -211,7 +187,7 @@ impl DevCluster {
     /// Waits until `heliograph dev` has written `cluster.json`, and returns the nodes.
     pub(crate) fn wait_until_ready(&mut self) -> Vec<DevNode> {
         let path = self.dir.join("cluster.json");
-        eventually(READY_TIMEOUT_SECONDS, || {
+        eventually_blocking(READY_TIMEOUT, || {
             if let Some(status) = self.child.try_wait().unwrap() {
                 panic!("`heliograph dev` exited with {status}: {}", self.output());
             }
@@ -241,10 +217,9 @@ impl DevCluster {
     }
 
     pub(crate) fn wait_for_line(&self, expected: &str) {
-        eventually(
-            30,
-            || if self.output().contains(expected) { Ok(()) } else { Err(self.output()) },
-        );
+        eventually_blocking(secs(30), || {
+            if self.output().contains(expected) { Ok(()) } else { Err(self.output()) }
+        });
     }
 
     /// Sends SIGINT to `heliograph dev`, like Ctrl-C.
@@ -265,8 +240,9 @@ impl DevCluster {
 
     /// Waits for `heliograph dev` to exit and returns its exit code.
     pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
-        let status =
-            eventually(60, || self.child.try_wait().unwrap().ok_or_else(|| self.output.clone()));
+        let status = eventually_blocking(secs(60), || {
+            self.child.try_wait().unwrap().ok_or_else(|| self.output.clone())
+        });
         for reader in self.readers.drain(..) {
             reader.join().unwrap();
         }
@@ -326,7 +302,7 @@ fn free_ports(count: u16) -> u16 {
     static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
     // Derive the range from the process id, so that concurrent test runs rarely collide.
     let base = 10_000 + 240 * u16::try_from(std::process::id() % 8).unwrap();
-    eventually(10, || {
+    eventually_blocking(secs(10), || {
         let first = base + NEXT_OFFSET.fetch_add(count, Ordering::Relaxed);
         let mut addresses = (first..first + count).map(|port| (Ipv4Addr::LOCALHOST, port));
         let is_free =
@@ -398,7 +374,7 @@ impl HttpClient {
     pub(crate) fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
         let (_, response) =
-            eventually(30, || match self.post("/api/v1/auth/register", "", &body) {
+            eventually_blocking(secs(30), || match self.post("/api/v1/auth/register", "", &body) {
                 Some(response @ (200..=201, _)) => Ok(response),
                 other => Err(other),
             });

@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
@@ -101,7 +102,7 @@ impl TlsNode {
     }
 
     pub(crate) fn wait_until_ready(&self) {
-        support::eventually(120, || match self.get("/readyz") {
+        eventually_blocking(secs(120), || match self.get("/readyz") {
             Some(response) if response.starts_with("HTTP/1.1 200") => Ok(()),
             other => Err(other),
         });
@@ -126,7 +127,7 @@ impl TlsNode {
         const RELOADED_MESSAGE: &str = "reloaded certificates";
         let before = self.log().matches(RELOADED_MESSAGE).count();
         support::signal(self.child.id(), Signal::HUP);
-        support::eventually(30, || match self.log().matches(RELOADED_MESSAGE).count() {
+        eventually_blocking(secs(30), || match self.log().matches(RELOADED_MESSAGE).count() {
             count if count > before => Ok(()),
             _ => Err(self.log()),
         });

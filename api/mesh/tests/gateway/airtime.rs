@@ -1,10 +1,8 @@
 //! Tests the runbook for gateways that use too much radio airtime.
 
-use std::time::Duration;
-
 use heliograph_mesh::{MeshConfig, Plan};
 use heliograph_mesh_sim::Seed;
-use tokio::time::{sleep, timeout};
+use heliograph_testkit::eventually;
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr};
 
@@ -25,13 +23,10 @@ async fn airtime_is_reported_and_lower_quota_applies_immediately() {
     let (mut alice, to) =
         (TestSender::register(node.client_addr, 1).await, radio.node_numbers()[0]);
     assert_eq!(alice.send_text(to, "hello").await.0, 202);
-    let poll = async {
-        while node.admin_get("gateways").await["gateways"][0]["airtime_seconds"].as_u64() < Some(1)
-        {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, poll).await.expect("the gateway list should report the airtime used");
+    eventually("the gateway list reports the airtime used", TEST_TIMEOUT, async || {
+        node.admin_get("gateways").await["gateways"][0]["airtime_seconds"].as_u64() >= Some(1)
+    })
+    .await;
 
     // A lower quota applies immediately, even to accounts that already have the plan.
     let stricter = node_with_quota(1);

@@ -10,13 +10,13 @@ use std::{
 
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed, start};
+use heliograph_testkit::eventually;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use ring::hmac;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::support::{
     MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, spawn_http_server,
@@ -216,14 +216,10 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
-    let granted = async {
-        while current_plan(&user).await != ("wanderer".into(), 1) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT / 2, granted)
-        .await
-        .expect("the first reconciliation should grant the plan");
+    eventually("the reconciler grants the plan", TEST_TIMEOUT / 2, async || {
+        current_plan(&user).await == ("wanderer".into(), 1)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -288,12 +284,10 @@ async fn queue_metrics_update_while_billing_server_is_down() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
-    let seen = async {
-        while !recorder.handle().render().contains("heliograph_mesh_queued_messages 1") {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, seen).await.expect("the waiting messages gauge should be updated");
+    eventually("the gauge of queued messages is updated", TEST_TIMEOUT, async || {
+        recorder.handle().render().contains("heliograph_mesh_queued_messages 1")
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,10 +1,11 @@
 //! Tests for a radio that has no Internet access and connects through `heliograph-bridge`.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use clap::Parser as _;
 use heliograph_bridge::{Args, run};
 use heliograph_mesh_sim::{RadioSimConfig, RadioSimHandle, Seed, listen};
+use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
@@ -76,14 +77,10 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     let mut bridged = BridgedRadio::new(config, &node, &["--plaintext"]).await;
     let [gateway, target] = [bridged.radio.node_numbers()[0], bridged.radio.node_numbers()[1]];
     let alice = TestSender::register(node.client_addr, 1).await;
-    let find = async {
-        while alice.user.wait_for_radio(target).await["takes_texts"] != true {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, find)
-        .await
-        .expect("the radio's gateway should accept plaintext messages");
+    eventually("the radio accepts text messages", TEST_TIMEOUT, async || {
+        alice.user.wait_for_radio(target).await["takes_texts"] == true
+    })
+    .await;
     let request = json!({ "target_node_id": target, "text": "hello", "message_id": "one" });
     let (status, sent) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &sent["state"]), (202, &json!("QUEUED")), "{sent}");

@@ -13,13 +13,14 @@ use ed25519_dalek::SigningKey;
 use heliograph_mesh::{ExternalIssuer, IssuerKeys, MeshConfig, Plan};
 use heliograph_mesh_sim::Seed;
 use heliograph_server::Subnet;
+use heliograph_testkit::eventually;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use ring::hmac;
 use serde_json::{Value, json};
-use tokio::{sync::oneshot, time::timeout};
+use tokio::sync::oneshot;
 
 use crate::support::{
     MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, spawn_http_server,
@@ -55,21 +56,15 @@ async fn webhook_receives_signed_status_without_content() {
     let radio = heliograph_mesh_sim::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
     let sent = alice.send_text(radio.node_numbers()[0], "hello").await;
     assert_eq!(sent.0, 202, "{sent:?}");
-    let delivered = async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            let received = received.lock().unwrap();
-            let body = |request: &Request<Bytes>| -> Value {
-                serde_json::from_slice(request.body()).unwrap()
-            };
-            if received.iter().any(|request| body(request)["type"] == "message.delivered") {
-                return received.clone();
-            }
-        }
-    };
-    let received = timeout(TEST_TIMEOUT, delivered)
-        .await
-        .expect("the webhook should receive message.delivered");
+    let received = eventually("the webhook reports the delivery", TEST_TIMEOUT, async || {
+        let received = received.lock().unwrap().clone();
+        let body =
+            |request: &Request<Bytes>| -> Value { serde_json::from_slice(request.body()).unwrap() };
+        let is_delivered =
+            received.iter().any(|request| body(request)["type"] == "message.delivered");
+        if is_delivered { Ok(received) } else { Err(received) }
+    })
+    .await;
     let secret = webhook["secret"].as_str().unwrap().strip_prefix("whsec_").unwrap();
     let key = hmac::Key::new(hmac::HMAC_SHA256, &STANDARD.decode(secret).unwrap());
     for request in &received {

@@ -19,6 +19,7 @@ use heliograph_server::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder, ServerConfig,
     Subnet,
 };
+use heliograph_testkit::eventually;
 use http::{Request, Response, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{
@@ -181,14 +182,10 @@ impl TestUser {
 
     /// Waits until the message `id` reaches `state`.
     pub async fn wait_for_state(&self, id: &str, state: &str) {
-        let poll = async {
-            while self.request("GET", &format!("messages/{id}"), Value::Null).await.1["state"]
-                != state
-            {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(TEST_TIMEOUT, poll).await.expect("the message should reach the expected state");
+        eventually(&format!("the message is {state}"), TEST_TIMEOUT, async || {
+            self.request("GET", &format!("messages/{id}"), Value::Null).await.1["state"] == state
+        })
+        .await;
     }
 
     /// Returns the id and data of the first server-sent event whose id is greater than `after`.
@@ -206,17 +203,11 @@ impl TestUser {
 
     /// Waits until the API lists the radio with its public key, and returns the radio's entry.
     pub async fn wait_for_radio(&self, node: NodeNum) -> Value {
-        let poll = async {
-            loop {
-                let (status, radio) =
-                    self.request("GET", &format!("nodes/{node}"), Value::Null).await;
-                if status == 200 && !radio["public_key"].is_null() {
-                    return radio;
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(TEST_TIMEOUT, poll).await.expect("a gateway should discover the radio")
+        eventually("a gateway discovers the radio", TEST_TIMEOUT, async || {
+            let (status, radio) = self.request("GET", &format!("nodes/{node}"), Value::Null).await;
+            if status == 200 && !radio["public_key"].is_null() { Ok(radio) } else { Err(radio) }
+        })
+        .await
     }
 }
 

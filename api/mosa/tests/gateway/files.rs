@@ -2,12 +2,12 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::ApiKey;
+use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 
 use super::support::{
-    TestServer,
+    TEST_TIMEOUT, TestServer,
     http::{Response, get, post, request},
-    with_timeout,
 };
 
 const SEND: &str = "/api/v1/files/send";
@@ -266,10 +266,8 @@ async fn ban_deletes_files_of_device() {
     let ban = json!({ "device": "alice", "banned": true });
     let banned = post("/admin/v1/devices/ban", &ban).send(server.admin_addr()).await.json();
     assert_eq!((&banned["dropped"], &banned["dropped_files"]), (&json!(1), &json!(1)));
-    with_timeout(async {
-        while download(&server, &bob, &url, "").await.status != 404 {
-            tokio::task::yield_now().await;
-        }
+    eventually("the file is deleted", TEST_TIMEOUT, async || {
+        download(&server, &bob, &url, "").await.status == 404
     })
     .await;
 }

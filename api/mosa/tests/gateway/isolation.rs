@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     socket::message,
     support::{
-        TestServer,
+        TEST_TIMEOUT, TestServer,
         http::{get, post, read_response, request},
         test_config, with_timeout,
         ws::{RawWsClient, WsClient, WsEvent},
@@ -13,7 +13,7 @@ use crate::{
 };
 use heliograph_cluster_api::ApiKey;
 use heliograph_server::MIN_MEMORY_BYTES;
-use heliograph_testkit::PANIC_MESSAGE_ID;
+use heliograph_testkit::{PANIC_MESSAGE_ID, eventually};
 use heliograph_websocket::codec::Opcode;
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
@@ -65,9 +65,10 @@ async fn incomplete_bodies_cannot_exhaust_shared_memory() {
     with_timeout(async {
         let body = json!({"recipient_id": "bob", "message_id": "n", "content": "AAAA",
             "more": " ".repeat(LARGE_BODY_BYTES - 100)});
-        while post(SEND, &body).bearer(&alice).send(server.address).await.status != 202 {
-            tokio::task::yield_now().await;
-        }
+        eventually("a large message is accepted", TEST_TIMEOUT, async || {
+            post(SEND, &body).bearer(&alice).send(server.address).await.status == 202
+        })
+        .await;
     })
     .await;
 }

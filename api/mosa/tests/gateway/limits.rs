@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_server::{PemSource, Security, TlsConfig};
+use heliograph_testkit::eventually;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -11,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::support::{
-    TestServer,
+    TEST_TIMEOUT, TestServer,
     http::{get, post, read_response, request},
     open_server, test_config, with_timeout,
 };
@@ -187,9 +188,10 @@ async fn stalled_reader_is_disconnected() {
             .relay
             .wait_until(|relay| relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) > 0)
             .await;
-        while server.inner().task_count() > before {
-            tokio::task::yield_now().await;
-        }
+        eventually("the connection task ends", TEST_TIMEOUT, async || {
+            server.inner().task_count() <= before
+        })
+        .await;
     })
     .await;
     assert_still_serving(&server).await;
@@ -229,9 +231,10 @@ async fn connection_over_limit_gets_503() {
         }
         drop(streams);
         // A connection slot is free as soon as the server notices that a connection closed.
-        while get("/api/v1/gateway/status").send(server.address).await.status != 200 {
-            tokio::task::yield_now().await;
-        }
+        eventually("a connection slot is free", TEST_TIMEOUT, async || {
+            get("/api/v1/gateway/status").send(server.address).await.status == 200
+        })
+        .await;
     })
     .await;
 }
@@ -251,9 +254,10 @@ async fn client_disconnect_cancels_long_poll() {
         drop(stream);
         // The client has disconnected, so the server must cancel the 60 s long poll. Wait until
         // only the task that accepts connections remains.
-        while server.inner().task_count() > 1 {
-            tokio::task::yield_now().await;
-        }
+        eventually("the long poll is canceled", TEST_TIMEOUT, async || {
+            server.inner().task_count() <= 1
+        })
+        .await;
     })
     .await;
     assert_still_serving(&server).await;

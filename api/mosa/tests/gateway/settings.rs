@@ -1,13 +1,11 @@
 //! Tests for changing settings at run time while clients are connected.
 
-use std::time::Duration;
-
+use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 
 use super::support::{
-    TestServer,
+    TEST_TIMEOUT, TestServer,
     http::{Response, get, post},
-    with_timeout,
     ws::WsClient,
 };
 
@@ -162,11 +160,8 @@ async fn shared_network_gets_higher_limits() {
     for (address, status) in [("192.0.2.1", 503), ("203.0.113.7", 200)] {
         let before = server.relay.polls_started.load(std::sync::atomic::Ordering::SeqCst);
         let checks = async {
-            with_timeout(async {
-                while server.relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) == before
-                {
-                    tokio::time::sleep(Duration::from_millis(5)).await;
-                }
+            eventually("the long poll has started", TEST_TIMEOUT, async || {
+                server.relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) != before
             })
             .await;
             assert_eq!(poll(address, 0).await.status, status, "{address}");
@@ -187,16 +182,10 @@ async fn connection_limit_applies_to_forwarded_address() {
         let path = "/api/v1/messages/receive/alice?wait=10";
         get(path).bearer(&alice).header("x-forwarded-for", address).send(server.address)
     };
-    let polls_started = async || {
-        let waiting = server.relay.polls_started.load(std::sync::atomic::Ordering::SeqCst);
-        if waiting >= 2 { Some(()) } else { None }
-    };
     let long_polls = async { tokio::join!(poll("192.0.2.1"), poll("192.0.2.1")) };
     let checks = async {
-        with_timeout(async {
-            while polls_started().await.is_none() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+        eventually("both long polls have started", TEST_TIMEOUT, async || {
+            server.relay.polls_started.load(std::sync::atomic::Ordering::SeqCst) >= 2
         })
         .await;
         let rejected = poll("192.0.2.1").await;

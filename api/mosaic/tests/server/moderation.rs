@@ -1,8 +1,7 @@
 //! Tests for hiding and removing content as an operator.
 
-use std::time::Duration;
-
 use heliograph_mosaic_wire::{FilterElement, ResultCode};
+use heliograph_testkit::{eventually, secs};
 
 use crate::{TestNode, draft, get, http_request, publish, query, submit, user_key};
 
@@ -25,9 +24,10 @@ async fn hidden_content_is_not_served_until_unhidden() {
     // Nodes reload the list of hidden content asynchronously, so repeat the query until it returns
     // the expected number of records.
     let wait_for_count = async |count| {
-        while visible_count().await != count {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually(&format!("{count} records are visible"), secs(20), async || {
+            visible_count().await == count
+        })
+        .await;
     };
     let path = |key: &dyn std::fmt::Display| format!("/admin/v1/mosaic/hidden/{key}");
     let reason = r#"{"reason": "a court's order"}"#;
@@ -44,7 +44,10 @@ async fn hidden_content_is_not_served_until_unhidden() {
     wait_for_count(0).await;
     assert_eq!(submit(&connection, &first).await, ResultCode::BANNED_KEY);
     admin_request(&node, &format!("DELETE {}", path(&author.public_key())), "").await;
-    while submit(&connection, &first).await != ResultCode::ACCEPTED {}
+    eventually("the ban is lifted", secs(20), async || {
+        submit(&connection, &first).await == ResultCode::ACCEPTED
+    })
+    .await;
     assert_eq!(visible_count().await, 1, "the other removed record should stay deleted");
     for invalid in ["x", &first.address().to_string()] {
         let response =

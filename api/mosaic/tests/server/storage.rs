@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_mosaic::{MosaicConfig, StorageLimits};
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
+use heliograph_testkit::{eventually, secs};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -120,10 +121,8 @@ async fn filling_disk_raises_alarm_and_reserves_space_by_class() {
         assert_eq!(upload(&node, Some(9), used, 3).await, added, "{used}%");
         let revocation = schedule(&user_key(used), 1, (0x40, 1), &user_key(2));
         assert_eq!(submit(&node.connect(None).await, &revocation).await, OK, "{used}%");
-        with_timeout(async {
-            while node.alarms.is_active(AlarmKind::MosaicStorageFull) != (bulk == FULL) {
-                sleep(Duration::from_millis(20)).await;
-            }
+        eventually("the alarm matches the disk usage", secs(20), async || {
+            node.alarms.is_active(AlarmKind::MosaicStorageFull) == (bulk == FULL)
         })
         .await;
     }

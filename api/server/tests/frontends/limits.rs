@@ -11,11 +11,11 @@ use std::{
 
 use futures_util::FutureExt as _;
 use heliograph_server::ListenerLimits;
+use heliograph_testkit::{eventually, secs};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UdpSocket,
     sync::oneshot,
-    task::yield_now,
 };
 
 use crate::{SERVER_NAME, TestNode, assert_echoes, with_timeout};
@@ -119,14 +119,13 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
             }
         });
     }
-    with_timeout(async {
-        while connection.stats().frame_tx.data_blocked == 0 {
-            assert!(
-                sent.load(Relaxed) < MAX_EXPECTED_BYTES,
-                "flow control should limit unread data"
-            );
-            yield_now().await;
-        }
+    eventually("flow control blocks the sender", secs(20), async || {
+        let is_blocked = connection.stats().frame_tx.data_blocked > 0;
+        assert!(
+            is_blocked || sent.load(Relaxed) < MAX_EXPECTED_BYTES,
+            "flow control should limit unread data"
+        );
+        is_blocked
     })
     .await;
 }

@@ -11,6 +11,7 @@ use heliograph_storage::{
     GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
     MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
+use heliograph_testkit::eventually;
 use heliograph_transport::{Capabilities, NodeId, SimFabric};
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
@@ -83,18 +84,6 @@ pub(crate) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
-/// Polls until `condition` holds, and panics after `TEST_TIMEOUT`.
-pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let wait_deadline = Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(
-            Instant::now() < wait_deadline,
-            "timed out after {TEST_TIMEOUT:?} waiting until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 impl Cluster {
     /// Starts a cluster and waits until all nodes are ready.
     pub(crate) async fn start(seed: u64) -> Self {
@@ -122,7 +111,7 @@ impl Cluster {
             SUPPORTED_FEATURES,
         )
         .await;
-        eventually("all features are enabled", || {
+        eventually("all features are enabled", TEST_TIMEOUT, async || {
             let features_of = |running: &RunningNode| {
                 running.node.topology().map(|features_of| features_of.features)
             };
@@ -318,7 +307,7 @@ impl Cluster {
     pub(crate) async fn wait_for_leader(&self, device: &DeviceId) -> usize {
         let shard = self.shard_of(device);
         let mut leader = None;
-        eventually("the shard has a leader", || {
+        eventually("the shard has a leader", TEST_TIMEOUT, async || {
             leader = (0..NODES).find(|index| {
                 let running = self.running[*index].as_ref();
                 let handle = running.and_then(|running| running.node.shards().get(shard));

@@ -7,9 +7,10 @@ use heliograph_cluster_api::{
     PushSink, Registration, RegistrationProof, RelayError, Session,
     model::{DeviceId, Message, MessageId, Priority},
 };
+use heliograph_testkit::eventually;
 use parking_lot::Mutex;
 
-use crate::support::cluster::{Cluster, deadline, eventually};
+use crate::support::cluster::{Cluster, TEST_TIMEOUT, deadline};
 
 pub(crate) const WINDOW: DeliveryWindow = DeliveryWindow { messages: 64, bytes: 1024 * 1024 };
 
@@ -193,7 +194,7 @@ impl Connection {
     /// Waits until this connection has received `count` messages in total. Panics if it has
     /// received more.
     pub(crate) async fn wait_for_messages(&mut self, count: usize) {
-        eventually("the expected messages arrive", || {
+        eventually("the expected messages arrive", TEST_TIMEOUT, async || {
             self.read();
             self.received.len() >= count
         })
@@ -204,7 +205,7 @@ impl Connection {
     /// Reads until the relay closes the connection, and returns the reason.
     pub(crate) async fn wait_for_close(&mut self) -> CloseReason {
         let mut reason = None;
-        eventually("the connection is closed", || {
+        eventually("the connection is closed", TEST_TIMEOUT, async || {
             let closes = self.read().into_iter().filter_map(|push| match push {
                 Push::Close(reason) => Some(reason),
                 _ => None,

@@ -12,6 +12,7 @@ use heliograph_storage::{
     GroupId, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshotDisk, MemorySnapshots, MemoryStore,
     SnapshotStore as _,
 };
+use heliograph_testkit::eventually;
 use heliograph_transport::SimConfig;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -82,14 +83,10 @@ impl World {
         let run = async {
             let output = work.await;
             stop.set(true);
-            let deadline = Instant::now() + SETTLE_TIMEOUT;
-            while bank::has_pending_transfers(&transfers) {
-                assert!(
-                    Instant::now() < deadline,
-                    "timed out waiting for the outcome of a transfer"
-                );
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+            eventually("every transfer has an outcome", SETTLE_TIMEOUT, async || {
+                !bank::has_pending_transfers(&transfers)
+            })
+            .await;
             output
         };
         self.clients.run_until(run).await

@@ -8,6 +8,7 @@ use heliograph_cluster_api::{
     model::{MessageId, Priority},
 };
 use heliograph_storage::BlobId;
+use heliograph_testkit::eventually;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
@@ -79,16 +80,11 @@ impl World {
                 alarms.is_active(AlarmKind::BlobsMissing)
             })
         };
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while has_alarm() || copies() < usize::from(UNREAD_MESSAGES) * REPLICAS {
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: timed out waiting for blob repair with {} copies",
-                self.seed,
-                copies()
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        eventually("all blobs are repaired", SETTLE_TIMEOUT, async || {
+            let is_repaired = !has_alarm() && copies() >= usize::from(UNREAD_MESSAGES) * REPLICAS;
+            if is_repaired { Ok(()) } else { Err(copies()) }
+        })
+        .await;
         let relay = self.running.iter().flatten().next().unwrap().node.relay();
         let fetch = FetchOptions { limit: 16, wait: Duration::ZERO, after: None };
         let device = clients::device(MAILBOXES);

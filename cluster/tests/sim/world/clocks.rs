@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster::Node;
 use heliograph_cluster_api::{Clock as _, admin::AlarmKind};
+use heliograph_testkit::eventually;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
@@ -57,15 +58,12 @@ impl World {
     /// If `are_raised` is `true`, waits until every shard reports a jump of the wall clock with a
     /// `ClockJump` alarm. Otherwise, waits until all of these alarms are cleared.
     pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
-        let (deadline, expected) = (Instant::now() + SETTLE_TIMEOUT, usize::from(SHARDS));
-        while self.clock_alarms() != if are_raised { expected } else { 0 } {
-            assert!(
-                Instant::now() < deadline,
-                "timed out with {} active clock alarms",
-                self.clock_alarms()
-            );
-            sleep(Duration::from_millis(100)).await;
-        }
+        let expected = if are_raised { usize::from(SHARDS) } else { 0 };
+        eventually(&format!("{expected} clock alarms are active"), SETTLE_TIMEOUT, async || {
+            let active = self.clock_alarms();
+            if active == expected { Ok(()) } else { Err(active) }
+        })
+        .await;
         // Wait until each shard's leader has recorded the change of the wall clock in a Raft log
         // entry.
         sleep(Duration::from_secs(2)).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster::Node;
 use heliograph_cluster_api::admin::ClusterStatus;
+use heliograph_testkit::eventually;
 use tokio::time::{Instant, sleep};
 
 use super::{SETTLE_TIMEOUT, World};
@@ -35,15 +36,11 @@ impl World {
         index: usize,
         is_expected: impl Fn(&ClusterStatus) -> bool,
     ) -> ClusterStatus {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        loop {
+        eventually("the status is as expected", SETTLE_TIMEOUT, async || {
             let status = self.status(index).await;
-            if is_expected(&status) {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "seed {}: {status:?}", self.seed);
-            sleep(Duration::from_millis(100)).await;
-        }
+            if is_expected(&status) { Ok(status) } else { Err(status) }
+        })
+        .await
     }
 
     /// Injects each fault for `duration` under traffic, and polls the status of all running nodes.

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use heliograph_cluster::{Placement, Topology, model::ShardId};
 use heliograph_cluster_api::admin::{AdminCommand, AdminError, AdminOutcome, ClusterAdmin};
 use heliograph_storage::{GroupId, LogStore as _, MemoryLog};
+use heliograph_testkit::eventually;
 use tokio::time::Instant;
 
 use super::{REPLICAS, RunningNode, SETTLE_TIMEOUT, World, empty_disk, node_id};
@@ -32,16 +33,15 @@ impl World {
     /// Executes an admin command and retries it after temporary errors, as an operator would.
     async fn run_admin_command(&self, command: AdminCommand) -> AdminOutcome {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        loop {
-            match self.admin().execute(command.clone(), deadline).await {
-                Ok(outcome) => return outcome,
-                Err(error) if error.is_retryable() || error == AdminError::Conflict => {
-                    assert!(Instant::now() < deadline, "seed {}: {error}", self.seed);
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                Err(error) => panic!("seed {}: {error}", self.seed),
+        eventually("the command succeeds", SETTLE_TIMEOUT, async || {
+            let result = self.admin().execute(command.clone(), deadline).await;
+            if let Err(error) = &result {
+                let is_transient = error.is_retryable() || *error == AdminError::Conflict;
+                assert!(is_transient, "seed {}: {error}", self.seed);
             }
-        }
+            result
+        })
+        .await
     }
 
     async fn issue_join_token(&mut self, index: usize, command: AdminCommand) {
@@ -85,38 +85,29 @@ impl World {
 
     /// Waits until the node has no replicas, removes it from the cluster, and stops it.
     pub(crate) async fn finish_removal(&mut self, index: usize) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while self.topology().member(node_id(index)).is_some() {
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: timed out removing the node: {:?}",
-                self.seed,
-                self.topology()
-            );
+        eventually("the node is removed", SETTLE_TIMEOUT, async || {
+            let topology = self.topology();
+            if topology.member(node_id(index)).is_none() {
+                return Ok(());
+            }
             self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
+            Err(topology)
+        })
+        .await;
         self.kill_permanently(index);
     }
 
     /// Waits until the topology shows all replicas of every Raft group on running nodes in
     /// different zones.
     pub(crate) async fn wait_until_replicated(&self) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT * 3;
-        loop {
+        eventually("every shard is fully replicated", SETTLE_TIMEOUT * 3, async || {
             let topology = self.topology();
             let under_replicated =
                 topology.shards.iter().position(|placement| !self.is_fully_replicated(placement));
-            if under_replicated.is_none() && topology.metadata.is_settled() {
-                return;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: shard {under_replicated:?} is under-replicated: {topology:?}",
-                self.seed,
-            );
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
+            let is_done = under_replicated.is_none() && topology.metadata.is_settled();
+            if is_done { Ok(()) } else { Err((under_replicated, topology)) }
+        })
+        .await;
     }
 
     fn zone(&self, index: usize) -> &str {
@@ -137,19 +128,11 @@ impl World {
     /// Waits until the node's original replica of `shard` has been removed, or replaced by a new
     /// copy from the leader.
     pub(crate) async fn wait_for_reseed(&self, shard: ShardId, index: usize) {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
         let is_original = || {
             let replica = self.topology().replica_of(node_id(index), shard);
             replica.is_some_and(|replica| replica.incarnation == 0)
         };
-        while is_original() {
-            assert!(
-                Instant::now() < deadline,
-                "seed {}: timed out waiting for the replica to be re-seeded",
-                self.seed
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        eventually("the replica is re-seeded", SETTLE_TIMEOUT, async || !is_original()).await;
     }
 
     /// Shuts a node down gracefully, as on SIGTERM.

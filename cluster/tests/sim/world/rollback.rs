@@ -17,6 +17,7 @@ use heliograph_storage::{
     GroupId, GroupState, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore,
     RowsWrite as _,
 };
+use heliograph_testkit::eventually;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -119,10 +120,11 @@ impl World {
     pub(crate) async fn send_all(&self, index: usize, numbers: std::ops::Range<usize>) {
         let end = Instant::now() + SETTLE_TIMEOUT;
         for number in numbers {
-            while let Err(error) = self.try_send(index, number).await {
-                assert!(Instant::now() < end, "seed {}: message {number}: {error}", self.seed);
-                sleep(Duration::from_millis(100)).await;
-            }
+            let condition = format!("message {number} is accepted");
+            eventually(&condition, end - Instant::now(), async || {
+                self.try_send(index, number).await
+            })
+            .await;
         }
     }
 
@@ -161,11 +163,8 @@ impl World {
 
     /// Waits until the node has an alarm of this kind.
     pub(crate) async fn wait_for_alarm(&self, index: usize, kind: AlarmKind) {
-        let end = Instant::now() + SETTLE_TIMEOUT;
-        while !self.has_alarm(index, kind) {
-            assert!(Instant::now() < end, "seed {}: no {kind} alarm", self.seed);
-            sleep(Duration::from_millis(5)).await;
-        }
+        let condition = format!("the {kind} alarm is raised");
+        eventually(&condition, SETTLE_TIMEOUT, async || self.has_alarm(index, kind)).await;
     }
 
     pub(crate) async fn health(&self) -> ClusterHealth {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use crate::support::{self, DevCluster, GROUPS, HttpClient, cluster_json as json, utf8};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
 /// Runs `heliograph cluster ARGS --data-dir DIR`.
@@ -28,7 +29,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
 
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let status = support::eventually(60, || {
+    let status = eventually_blocking(secs(60), || {
         let status = json(&run_cluster(dir.path(), &["status", "--output", "json"]));
         if status["health"] == "healthy" { Ok(status) } else { Err(status) }
     });
@@ -85,7 +86,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
 
     // After a node is killed, the command falls back to another node, which reports the failure.
     support::kill(nodes[0].pid);
-    support::eventually(60, || {
+    eventually_blocking(secs(60), || {
         let status = json(&run_cluster(dir.path(), &["status", "--output", "json"]));
         let dead = &status["nodes"][0];
         let is_reported = dead["liveness"] != "live" && status["health"] == "degraded";
@@ -113,7 +114,7 @@ fn assert_removal_blocked(dir: &Path) {
     // With three nodes and three replicas, no replica can move, so `--wait` never finishes.
     // Interrupting the command must be harmless.
     let waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
-    support::eventually(60, || match node_status(dir, 3)["state"].as_str() {
+    eventually_blocking(secs(60), || match node_status(dir, 3)["state"].as_str() {
         Some("leaving") => Ok(()),
         other => Err(other.map(str::to_owned)),
     });
@@ -234,7 +235,7 @@ fn documented_upgrade_needs_only_drain_and_restart() {
     assert!(!premature.status.success() && printed.contains("node 2 is unreachable"), "{printed}");
     dev.restart_exited_nodes();
     let restarted = HttpClient::new(&nodes[1].url);
-    support::eventually(90, || match restarted.get("/readyz", "") {
+    eventually_blocking(secs(90), || match restarted.get("/readyz", "") {
         Some((200, _)) => Ok(()),
         other => Err(other),
     });
@@ -253,14 +254,14 @@ fn send(node: &HttpClient, key: &str, id: &str) {
     let body = format!(
         r#"{{"recipient_id":"bob","message_id":"{id}","priority":"normal","content":"aGVsbG8="}}"#
     );
-    support::eventually(30, || match node.post("/api/v1/messages/send", key, &body) {
+    eventually_blocking(secs(30), || match node.post("/api/v1/messages/send", key, &body) {
         Some((202, _)) => Ok(()),
         other => Err(other),
     });
 }
 
 fn wait_for_pending(node: &HttpClient, key: &str, expected: usize) {
-    support::eventually(90, || {
+    eventually_blocking(secs(90), || {
         let response = node.get("/api/v1/messages/receive/bob", key);
         let found = response.clone().filter(|(status, _)| *status == 200);
         let found = found.and_then(|(_, body)| body.as_array().map(Vec::len));

@@ -1,15 +1,17 @@
 //! Checks that a configured value that is not in effect is reported by `cluster status`, the log,
 //! `doctor` and a metric.
 
-use std::fs;
+use std::{fs, time::Duration};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess, eventually, heliograph, utf8};
+use heliograph_testkit::{eventually_blocking, secs};
+
+use crate::support::{self, DevCluster, HttpClient, TestProcess, heliograph, utf8};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
-const TIMEOUT_SECONDS: u64 = 120;
+const TIMEOUT: Duration = secs(120);
 
 fn wait_for(poll: impl Fn() -> String, is_expected: impl Fn(&str) -> bool) {
-    eventually(TIMEOUT_SECONDS, || match poll() {
+    eventually_blocking(TIMEOUT, || match poll() {
         value if is_expected(&value) => Ok(()),
         value => Err(value),
     });

@@ -2,6 +2,7 @@
 
 use std::{fs, path::PathBuf, process::Output};
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -49,7 +50,7 @@ fn invite_mode_registers_only_invited_devices() {
     let devices = |args: &[&str]| node.devices(args);
     // Retry the `invite` command until it succeeds. It fails until the new cluster has formed and
     // has enabled the storage feature that invitations need.
-    let invited = support::eventually(60, || {
+    let invited = eventually_blocking(secs(60), || {
         let invited = devices(&["invite", "--devices", "2", "--note", "the school"]);
         if invited.status.success() { Ok(utf8(&invited.stdout)) } else { Err(invited) }
     });
@@ -68,7 +69,7 @@ fn invite_mode_registers_only_invited_devices() {
     let rejected = send(&format!("http://127.0.0.1:{http}"), "mallory");
     assert!(utf8(&rejected.stderr).contains("invitation_invalid"), "{}", utf8(&rejected.stderr));
 
-    let listed = support::eventually(10, || {
+    let listed = eventually_blocking(secs(10), || {
         let listed = utf8(&devices(&["invitations", "--output", "json"]).stdout);
         let listed: Value = serde_json::from_str(&listed).unwrap();
         if listed["invitations"][0]["registered"] == 1 { Ok(listed) } else { Err(listed) }
@@ -95,7 +96,7 @@ fn operator_releases_device_id_to_new_key() {
     let devices = |args: &[&str]| node.devices(args);
     // Retry until the new cluster has enabled the features that are needed to transfer a device id
     // to a new key (a takeover).
-    support::eventually(60, || match devices(&["takeovers"]) {
+    eventually_blocking(secs(60), || match devices(&["takeovers"]) {
         requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),
     });
@@ -108,7 +109,7 @@ fn operator_releases_device_id_to_new_key() {
             &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hello"]].concat(),
         )
     };
-    let sent = support::eventually(30, || {
+    let sent = eventually_blocking(secs(30), || {
         let sent = send("old.key");
         if sent.status.success() { Ok(sent) } else { Err(sent) }
     });
@@ -145,7 +146,7 @@ fn operator_lists_bans_and_unbans_devices() {
             &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hi"]].concat(),
         )
     };
-    support::eventually(60, || {
+    eventually_blocking(secs(60), || {
         let listed = node.devices(&["list"]);
         if utf8(&listed.stdout) == "no registered devices\n" { Ok(()) } else { Err(listed) }
     });
@@ -175,7 +176,7 @@ fn import_reserves_device_ids_for_their_keys() {
             &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hi"]].concat(),
         )
     };
-    let sent = support::eventually(60, || match send("carol", "carol.key") {
+    let sent = eventually_blocking(secs(60), || match send("carol", "carol.key") {
         sent if sent.status.success() => Ok(sent),
         sent => Err(sent),
     });

@@ -7,7 +7,9 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{self, DevCluster, HttpClient, eventually, heliograph, utf8};
+use heliograph_testkit::{eventually_blocking, secs};
+
+use crate::support::{self, DevCluster, HttpClient, heliograph, utf8};
 
 #[test]
 fn doctor_reports_port_conflict_and_missing_key_file() {
@@ -77,7 +79,7 @@ fn audit_log_records_only_authenticated_admin_requests() {
     });
     let attempts = attempts.count();
     assert!(attempts < 200);
-    let entries = eventually(10, || match audit() {
+    let entries = eventually_blocking(secs(10), || match audit() {
         entries if entries.len() >= 2 => Ok(entries),
         entries => Err(entries),
     });

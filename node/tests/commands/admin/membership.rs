@@ -7,13 +7,15 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
+    time::Duration,
 };
 
-use crate::support::{self, DevCluster, HttpClient, eventually, free_port, utf8};
+use crate::support::{self, DevCluster, HttpClient, free_port, utf8};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 /// Maximum time to move the replicas of an idle cluster on a busy machine.
-const MOVE_TIMEOUT_SECONDS: u64 = 180;
+const MOVE_TIMEOUT: Duration = secs(180);
 
 /// A `heliograph serve` process that logs to a file and is killed on drop.
 struct NodeProcess {
@@ -37,7 +39,7 @@ impl NodeProcess {
     /// Waits for the node to exit. Returns its exit code and log.
     fn wait_for_exit(&mut self) -> (Option<i32>, String) {
         let log = self.log.clone();
-        let status = eventually(90, || {
+        let status = eventually_blocking(secs(90), || {
             let exited = self.child.try_wait().unwrap();
             exited.ok_or_else(|| fs::read_to_string(&log).unwrap())
         });
@@ -60,7 +62,7 @@ impl Drop for NodeProcess {
 fn kill_and_wait(pid: u32) {
     support::kill(pid);
     let process = PathBuf::from(format!("/proc/{pid}"));
-    eventually(60, || if process.exists() { Err(pid) } else { Ok(()) });
+    eventually_blocking(secs(60), || if process.exists() { Err(pid) } else { Ok(()) });
 }
 
 /// Runs `heliograph cluster` commands against the `heliograph dev` cluster in a directory.
@@ -89,7 +91,7 @@ impl Operator<'_> {
     /// Waits until the cluster is healthy and consists of exactly `nodes`, each ready and holding
     /// replicas.
     fn wait_until_healthy(&self, nodes: &[u64]) -> Value {
-        eventually(MOVE_TIMEOUT_SECONDS, || {
+        eventually_blocking(MOVE_TIMEOUT, || {
             let status = self.json(&["status"]);
             let found = status["nodes"].as_array().unwrap();
             let ids: Vec<_> = found.iter().map(|node| node["id"].as_u64().unwrap()).collect();
@@ -104,17 +106,18 @@ fn send(node: &HttpClient, key: &str, id: usize) {
     let body = format!(
         r#"{{"recipient_id":"bob","message_id":"m{id}","priority":"normal","content":"aGVsbG8="}}"#
     );
-    eventually(60, || match node.post("/api/v1/messages/send", key, &body) {
+    eventually_blocking(secs(60), || match node.post("/api/v1/messages/send", key, &body) {
         Some((202, _)) => Ok(()),
         other => Err(other),
     });
 }
 
 fn pending_ids(node: &HttpClient, key: &str) -> Vec<String> {
-    let (_, body) = eventually(90, || match node.get("/api/v1/messages/receive/bob", key) {
-        Some(response @ (200, _)) => Ok(response),
-        other => Err(other),
-    });
+    let (_, body) =
+        eventually_blocking(secs(90), || match node.get("/api/v1/messages/receive/bob", key) {
+            Some(response @ (200, _)) => Ok(response),
+            other => Err(other),
+        });
     let messages = body.as_array().unwrap().iter();
     messages.map(|message| message["message_id"].as_str().unwrap().to_owned()).collect()
 }
@@ -166,7 +169,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let joining: Vec<_> = joining.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     let _fourth = NodeProcess::start(&log, &nodes[0].config, &joining);
     // Wait until the new node is active, then rebalance replicas onto it.
-    eventually(60, || {
+    eventually_blocking(secs(60), || {
         let status = operator.json(&["status"]);
         if status["nodes"][3]["state"] == "active" { Ok(()) } else { Err(status) }
     });

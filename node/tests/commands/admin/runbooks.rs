@@ -9,18 +9,19 @@ use std::{
     time::Duration,
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess, eventually, heliograph, utf8};
+use crate::support::{self, DevCluster, HttpClient, TestProcess, heliograph, utf8};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
-const TIMEOUT_SECONDS: u64 = 120;
+const TIMEOUT: Duration = secs(120);
 const SEND_PATH: &str = "/api/v1/messages/send";
 
 /// Returns the sum of the samples of metric `name` that have all the given labels.
 fn metric(client: &HttpClient, name: &str, labels: &[&str]) -> f64 {
-    let metrics = eventually(TIMEOUT_SECONDS, || match client.get("/metrics", "") {
+    let metrics = eventually_blocking(TIMEOUT, || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });
@@ -36,7 +37,7 @@ fn wait_until<T: std::fmt::Debug>(
     poll: impl Fn() -> T,
     predicate: impl Fn(&T) -> bool,
 ) {
-    eventually(TIMEOUT_SECONDS, || match poll() {
+    eventually_blocking(TIMEOUT, || match poll() {
         value if predicate(&value) => Ok(()),
         value => Err((description, value)),
     });
@@ -175,7 +176,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     let _unaccepted = TcpStream::connect(node.client.address()).unwrap();
     node.wait_for_log("failed to accept connection");
     node.wait_for_log("Too many open files");
-    established.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
+    established.set_read_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
     established
         .write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
         .unwrap();
@@ -201,8 +202,8 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
             " ".repeat(BODY_BYTES - 1 - body.len())
         );
         let mut stream = TcpStream::connect(client.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
-        stream.set_write_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
+        stream.set_write_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
         // Ignore write errors, because the node may reject the request at any time.
         let _ = stream.write_all(request.as_bytes());
         stream
@@ -277,7 +278,7 @@ fn replica_moves_finish_after_target_disk_repair() {
     fs::remove_dir_all(&nodes[2].data_dir).unwrap();
     let replace = ["replace", "3", "--output", "json"];
     let replaced: Value =
-        eventually(TIMEOUT_SECONDS, || serde_json::from_slice(&run(&replace).stdout));
+        eventually_blocking(TIMEOUT, || serde_json::from_slice(&run(&replace).stdout));
     let token = dir.path().join("join-token");
     fs::write(&token, replaced["token"].as_str().unwrap()).unwrap();
     let mut serve = Command::new(env!("CARGO_BIN_EXE_heliograph"));
@@ -294,7 +295,7 @@ fn replica_moves_finish_after_target_disk_repair() {
     // Simulate an unusable disk by putting a file in place of the data directory.
     fs::write(&nodes[2].data_dir, "").unwrap();
     let mut failing = TestProcess(serve.spawn().unwrap());
-    eventually(TIMEOUT_SECONDS, || {
+    eventually_blocking(TIMEOUT, || {
         failing
             .0
             .try_wait()

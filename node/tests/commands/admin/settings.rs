@@ -2,6 +2,7 @@
 
 use std::{path::Path, process::Output};
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
 use crate::support::{self, DevCluster, HttpClient, utf8};
@@ -33,7 +34,7 @@ fn cluster_settings_take_effect_at_runtime() {
     // A setting takes effect on all nodes within 1 second, or later if the CPUs are busy.
     set(dir.path(), "files", "off");
     for node in &nodes {
-        support::eventually(10, || match node.get("/api/v1/gateway/status", "") {
+        eventually_blocking(secs(10), || match node.get("/api/v1/gateway/status", "") {
             Some((200, status)) if status["capabilities"]["files_enabled"] == false => Ok(()),
             other => Err(other),
         });
@@ -48,10 +49,11 @@ fn cluster_settings_take_effect_at_runtime() {
     let sent = |number: usize| send(&nodes[number % 3], &alice, &format!("m{number}"));
     let mut numbers = 0..;
     numbers.by_ref().take(99).for_each(|number| assert_eq!(sent(number).0, 202));
-    let rejected = support::eventually(10, || match sent(numbers.next().unwrap_or_default()) {
-        (202, accepted) => Err(accepted),
-        rejected => Ok(rejected),
-    });
+    let rejected =
+        eventually_blocking(secs(10), || match sent(numbers.next().unwrap_or_default()) {
+            (202, accepted) => Err(accepted),
+            rejected => Ok(rejected),
+        });
     assert_eq!((rejected.0, &rejected.1["code"]), (429, &json!("mailbox_full")));
     let pending = nodes[2].get("/api/v1/messages/receive/bob?limit=1000", &bob).unwrap().1;
     assert!(
@@ -87,9 +89,11 @@ fn cluster_settings_take_effect_at_runtime() {
     // Closing registration rejects new devices.
     set(dir.path(), "registration", "closed");
     let registration = json!({"device_id": "carol", "public_key": "ab".repeat(32)}).to_string();
-    support::eventually(10, || match nodes[0].post("/api/v1/auth/register", "", &registration) {
-        Some((403, problem)) if problem["code"] == "registration_closed" => Ok(()),
-        other => Err(other),
+    eventually_blocking(secs(10), || {
+        match nodes[0].post("/api/v1/auth/register", "", &registration) {
+            Some((403, problem)) if problem["code"] == "registration_closed" => Ok(()),
+            other => Err(other),
+        }
     });
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
@@ -123,7 +127,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     // Alice is now over her cluster-wide quota. Once the shard leaders have exchanged their usage
     // counts, her messages to any recipient must be rejected.
     for other in [&recipients[0], &recipients[5]] {
-        support::eventually(20, || match send(other) {
+        eventually_blocking(secs(20), || match send(other) {
             (429, problem) if problem["code"] == "sender_quota_exceeded" => Ok(()),
             other => Err(other),
         });
@@ -136,7 +140,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         utf8(&output.stdout)
     };
     devices(&["quota", "alice", "--stored-messages", "none", "--rate", "1MiB"]);
-    support::eventually(20, || match send(&recipients[0]) {
+    eventually_blocking(secs(20), || match send(&recipients[0]) {
         (202, _) => Ok(()),
         other => Err(other),
     });
@@ -146,7 +150,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         "{output}"
     );
     assert!(devices(&["quota", "alice", "--reset"]).contains("uses the default quotas"));
-    support::eventually(20, || match send(&recipients[0]) {
+    eventually_blocking(secs(20), || match send(&recipients[0]) {
         (429, _) => Ok(()),
         other => Err(other),
     });
@@ -160,7 +164,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         let body = json!({ "message_ids": ids }).to_string();
         assert_eq!(nodes[2].post("/api/v1/messages/acknowledge", key, &body).unwrap().0, 200);
     }
-    support::eventually(20, || match send(&recipients[1]) {
+    eventually_blocking(secs(20), || match send(&recipients[1]) {
         (202, _) => Ok(()),
         other => Err(other),
     });

@@ -13,6 +13,7 @@ mod workload;
 
 use std::{collections::BTreeSet, fs, io::Write as _, path::Path, sync::mpsc, time::Duration};
 
+use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 
 use self::{
@@ -72,7 +73,7 @@ fn collect_operator_output(dir: &Path, nodes: &[DevNode], token: &str) -> Vec<(S
 /// message's delivery.
 fn collect_traces(traces: &mpsc::Receiver<Vec<u8>>) -> (String, Vec<u8>) {
     let mut bytes = Vec::new();
-    support::eventually(20, || {
+    eventually_blocking(secs(20), || {
         bytes.extend(traces.try_iter().flatten());
         let text = String::from_utf8_lossy(&bytes);
         let steps = ["accept", "store", "disk", "deliver"];
@@ -97,7 +98,7 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         (canaries.names_with(Retention::Message), canaries.names_with(Retention::Device));
     for node in &nodes {
         let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
-        support::eventually(20, || {
+        eventually_blocking(secs(20), || {
             let scan = scan_node(node, &matcher);
             assert!(
                 scan.plaintext.is_subset(&device_canaries),
@@ -120,7 +121,7 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
     let old_keys: Vec<_> = nodes.iter().map(current_keys).collect();
     for (node, mut old_keys) in nodes.iter().zip(old_keys) {
         let mut scan_after_key_rotation = || {
-            support::eventually(60, || {
+            eventually_blocking(secs(60), || {
                 match current_keys(node).keys().find(|key| old_keys.contains_key(key)) {
                     None => Ok(()),
                     remaining => Err(remaining.copied()),

@@ -8,6 +8,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_testkit::{eventually_blocking, secs};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
@@ -35,7 +36,7 @@ impl TestDevice {
         // valid X25519 key.
         let public = canaries.add(public, Retention::Device);
         let body = json!({"device_id": id, "public_key": STANDARD.encode(public)});
-        let response = support::eventually(30, || {
+        let response = eventually_blocking(secs(30), || {
             client
                 .post("/api/v1/auth/register", "", &body.to_string())
                 .filter(|(status, _)| *status == 200)
@@ -49,7 +50,7 @@ impl TestDevice {
     /// Sends an HTTP request as this device, and repeats it until the response has the status code
     /// `expected`. Returns the response body.
     fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
-        support::eventually(60, || {
+        eventually_blocking(secs(60), || {
             let body = if body.is_null() { String::new() } else { body.to_string() };
             match self.client.request(method, path, &self.key, &body) {
                 Some((status, response)) if status == expected => Ok(response),
@@ -76,7 +77,7 @@ impl TestDevice {
     pub(super) fn ack_all(&self) {
         self.call(200, "DELETE", "/api/v1/push", &Value::Null);
         let path = format!("/api/v1/messages/receive/{}", percent_encode(&self.id));
-        support::eventually(60, || {
+        eventually_blocking(secs(60), || {
             let pending = self.call(200, "GET", &path, &Value::Null);
             let messages = pending.as_array().unwrap();
             let seq =
@@ -207,7 +208,7 @@ fn exercise_push(alice: &TestDevice, carol: &TestDevice, canaries: &mut Canaries
     let content = canaries.add("content that triggers a push", Retention::Message);
     alice.post(202, "/api/v1/messages/send", &message_body(&carol.id, "wake up", &content));
     service.set_nonblocking(true).unwrap();
-    let (mut stream, _) = support::eventually(60, || service.accept());
+    let (mut stream, _) = eventually_blocking(secs(60), || service.accept());
     stream.set_nonblocking(false).unwrap();
     let mut request = [0; 4096];
     let length = stream.read(&mut request).unwrap();

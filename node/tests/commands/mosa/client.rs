@@ -7,6 +7,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 use crate::support;
@@ -37,7 +38,7 @@ impl HttpsNode {
         );
         let child = support::spawn_single_node(dir.path(), "replicas = 1", &sections);
         let node = Self { child, url: format!("https://127.0.0.1:{https}"), dir };
-        support::eventually(150, || match node.log().find("\"ready\"") {
+        eventually_blocking(secs(150), || match node.log().find("\"ready\"") {
             Some(_) => Ok(()),
             None => Err(node.log()),
         });
@@ -133,7 +134,7 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
     }
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     assert_eq!([next()["content"].clone(), next()["content"].clone()], ["dGhyZWU=", "Zm91cg=="]);
-    support::eventually(30, || {
+    eventually_blocking(secs(30), || {
         let remaining = node.receive(&[]);
         if remaining.is_empty() { Ok(()) } else { Err(remaining) }
     });
@@ -176,7 +177,7 @@ fn plain_and_encrypted_files_round_trip() {
         client.args(args).stdin(Stdio::null()).output().unwrap()
     };
     assert_eq!(node.receive(&[]).len(), 0, "bob's mailbox should be empty after registration");
-    let sent = support::eventually(30, || {
+    let sent = eventually_blocking(secs(30), || {
         // Sending a file fails until the new cluster has enabled file transfers, so retry.
         let sent =
             run("file send", "alice", &["--unencrypted", "--to", "bob", from.to_str().unwrap()]);
@@ -240,7 +241,7 @@ fn send_explains_untrusted_ca_and_oversized_message() {
 
     // The node shuts down cleanly on SIGTERM, and every log line is JSON.
     support::signal(node.child.id(), rustix::process::Signal::TERM);
-    let status = support::eventually(40, || node.child.try_wait().unwrap().ok_or(()));
+    let status = eventually_blocking(secs(40), || node.child.try_wait().unwrap().ok_or(()));
     let log = node.log();
     assert_eq!(status.code(), Some(0), "{log}");
     let lines: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

@@ -3,6 +3,7 @@
 use std::{fmt::Write as _, io::Read as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
 use crate::support::{self, DevCluster, DevNode, HttpClient};
@@ -87,20 +88,20 @@ fn large_upload_survives_node_kill_with_bounded_memory() {
     // comparison. The remaining chunks should reuse the memory that the first chunks allocated.
     let half = total_chunks / 2;
     for index in 0..4 {
-        support::eventually(60, || send(index % 3, index));
+        eventually_blocking(secs(60), || send(index % 3, index));
     }
     let before: Vec<u64> = nodes.iter().map(memory_kib).collect();
     for index in 4..half {
-        support::eventually(60, || send(0, index));
+        eventually_blocking(secs(60), || send(0, index));
     }
     support::kill(nodes[0].pid);
     let mut response = Value::Null;
     for index in half - 1..total_chunks {
-        response = support::eventually(60, || send(1, index));
+        response = eventually_blocking(secs(60), || send(1, index));
     }
     assert_eq!(response["complete"], true, "{response}");
 
-    let message = support::eventually(30, || {
+    let message = eventually_blocking(secs(30), || {
         let (_, received) = clients[2].get("/api/v1/messages/receive/bob", &bob).unwrap();
         received.as_array().and_then(|messages| messages.first().cloned()).ok_or(received)
     });

@@ -5,6 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -32,7 +33,7 @@ impl Gateway {
         };
         // Wait until the node is fully usable, by retrying a command that sets a contact policy.
         // The command fails until the cluster has formed and has enabled that feature.
-        support::eventually(60, || {
+        eventually_blocking(secs(60), || {
             let output = gateway.run("alice", "old", &["contact", "policy"], &["everyone"]);
             if output.status.success() { Ok(()) } else { Err(output) }
         });
@@ -107,7 +108,7 @@ fn linked_device_receives_copies_until_unlinked() {
     // file next to his own key. The linked tablet must still receive a copy that it can read.
     gateway.run_json("bob", "bob", &["receive"], &[]);
     gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
-    let copy = support::eventually(20, || {
+    let copy = eventually_blocking(secs(20), || {
         let received = gateway.run_json("tablet", "tablet", &["receive"], &["--ack"]);
         if received.is_empty() {
             Err("the linked device has not received a copy yet")

@@ -12,6 +12,7 @@ use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, PublicKey, Record, RecordDraft, ResultCode,
     SecretKey, Timestamp,
 };
+use heliograph_testkit::{eventually_blocking, secs};
 
 use crate::{
     interop,
@@ -49,7 +50,7 @@ fn record_survives_kill_of_accepting_node() {
     let replied = mosaic(&[&reply_args[..], &key, &data_dir_args].concat());
     assert_eq!(replied.0, Some(0), "{replied:?}");
     let page = support::HttpClient::new(&nodes[1].url);
-    let page = support::eventually(10, || match page.get(&format!("/mosaic/{record}"), "") {
+    let page = eventually_blocking(secs(10), || match page.get(&format!("/mosaic/{record}"), "") {
         // Retry until the web page of the post shows the reply. The server indexes replies in the
         // background, so a reply appears after a short delay.
         Some((200, page)) if page.to_string().contains("so are we") => Ok(page),

@@ -4,15 +4,16 @@ use std::{net::SocketAddr, path::Path, time::Duration};
 
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, SecretKey, Timestamp};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 use crate::{
     mosaic::server_key_and_addresses,
-    support::{DevCluster, eventually, heliograph, utf8},
+    support::{DevCluster, heliograph, utf8},
 };
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
-const TIMEOUT_SECONDS: u64 = 120;
+const TIMEOUT: Duration = secs(120);
 
 /// Sends one unauthenticated submission and returns its result code.
 fn submit(dir: &Path, message: &MosaicMessage) -> ResultCode {
@@ -25,8 +26,7 @@ fn submit(dir: &Path, message: &MosaicMessage) -> ResultCode {
             other => panic!("{other:?}"),
         }
     };
-    let exchange =
-        async { tokio::time::timeout(Duration::from_secs(TIMEOUT_SECONDS), exchange).await };
+    let exchange = async { tokio::time::timeout(Duration::from_secs(TIMEOUT), exchange).await };
     tokio::runtime::Runtime::new().unwrap().block_on(exchange).unwrap()
 }
 
@@ -56,14 +56,14 @@ fn run(dir: &Path, command: &str) -> String {
 }
 
 fn wait_for_output(dir: &Path, command: &str, expected: &str) {
-    eventually(TIMEOUT_SECONDS, || match run(dir, command) {
+    eventually_blocking(TIMEOUT, || match run(dir, command) {
         output if output.contains(expected) => Ok(()),
         output => Err(output),
     });
 }
 
 fn wait_for_outcome(dir: &Path, message: &MosaicMessage, expected: ResultCode) {
-    eventually(TIMEOUT_SECONDS, || match submit(dir, message) {
+    eventually_blocking(TIMEOUT, || match submit(dir, message) {
         outcome if outcome == expected => Ok(()),
         outcome => Err(outcome),
     });
@@ -80,7 +80,7 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     dev.wait_until_ready();
     // Wait until the new cluster has enabled all optional features. Mosaic data that is stored
     // before that point would never expire.
-    eventually(TIMEOUT_SECONDS, || {
+    eventually_blocking(TIMEOUT, || {
         let output = run(dir, "cluster status --output json");
         let status: Value = serde_json::from_str(&output).unwrap_or_default();
         let is_ready = status["health"] == "healthy" && status["upgrade"].is_null();

@@ -16,6 +16,7 @@ use heliograph_client::{
     MessageSender, OutgoingMessage,
 };
 use heliograph_cluster_api::{AcceptPolicy, ContactState, model::DeviceId};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
@@ -45,7 +46,7 @@ impl Fixture {
         // Wait until every node has enabled all cluster features.
         let scout = nodes[0].register("scout");
         for node in &nodes {
-            support::eventually(30, || match node.get("/api/v1/contacts/policy", &scout) {
+            eventually_blocking(secs(30), || match node.get("/api/v1/contacts/policy", &scout) {
                 Some((200, _)) => Ok(()),
                 other => Err(other),
             });
@@ -96,7 +97,7 @@ impl Fixture {
     /// Waits until every node rejects the API key.
     fn wait_for_key_revoked(&self, device: &str, key: &str) {
         for index in 0..3 {
-            support::eventually(10, || match self.pending(index, device, key) {
+            eventually_blocking(secs(10), || match self.pending(index, device, key) {
                 (401, _) => Ok(()),
                 other => Err((index, other)),
             });
@@ -160,7 +161,7 @@ fn flood_unregistered_ids(fixture: &Fixture) {
         "a sender should be limited to its share of the mailbox"
     );
     let mut others = 0;
-    support::eventually(20, || {
+    eventually_blocking(secs(20), || {
         others += 1;
         match send(&format!("nobody-{others}")) {
             (429, code) if code == "sender_quota_exceeded" => Ok(()),

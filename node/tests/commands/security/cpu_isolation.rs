@@ -12,6 +12,7 @@ use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, PublicKey, RecordDraft, SecretKey, Timestamp,
 };
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 use tokio::{
     io::{AsyncWriteExt as _, copy, sink},
@@ -21,7 +22,7 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite};
 
-use crate::support::{self, HttpClient, TestProcess, eventually};
+use crate::support::{self, HttpClient, TestProcess};
 
 /// Number of requests whose latency is measured in each test.
 const SAMPLES: usize = 41;
@@ -59,7 +60,7 @@ impl SingleThreadNode {
         std::fs::write(&path, config.replace("[node]", "[node]\nworker-threads = 1")).unwrap();
         let (process, http) =
             (TestProcess::serve(&path), HttpClient::new(&format!("http://{http}")));
-        eventually(120, || match http.get("/api/v1/mosaic", "") {
+        eventually_blocking(secs(120), || match http.get("/api/v1/mosaic", "") {
             Some((200, _)) => Ok(()),
             other => Err(other),
         });

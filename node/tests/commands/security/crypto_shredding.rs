@@ -15,6 +15,7 @@ use heliograph_storage::{
     FileSnapshots, Keyring, LogStore, SegmentLog, SegmentLogConfig, SledConfig, SledStore,
     SnapshotStore, StateStore,
 };
+use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 
 use crate::support;
@@ -54,7 +55,7 @@ impl SingleNode {
         );
         let child = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 2", &sections);
         let node = Self { child, url: format!("http://127.0.0.1:{http}"), dir };
-        support::eventually(150, || match node.log().contains("ready") {
+        eventually_blocking(secs(150), || match node.log().contains("ready") {
             true => Ok(()),
             false => Err(node.log()),
         });
@@ -207,7 +208,7 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     // Wait for a rotation of the storage keys. It moves the messages from the Raft log into the
     // state store and snapshots, encrypted with the new key.
     let before = node.key_files();
-    support::eventually(120, || {
+    eventually_blocking(secs(120), || {
         let current = node.key_files();
         let is_rotated = current.len() == 1 && current.iter().all(|key| !before.contains(key));
         if is_rotated { Ok(()) } else { Err(current) }
@@ -223,7 +224,7 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
 
     // Wait until key rotation has destroyed the storage keys that the attacker copied. Meanwhile,
     // check that the node never writes a message to disk unencrypted.
-    support::eventually(120, || {
+    eventually_blocking(secs(120), || {
         assert!(!contains_plaintext(&node.data_dir()), "a message body is stored unencrypted");
         let remaining = node.key_files();
         let is_destroyed = old_key_files.iter().all(|key| !remaining.contains(key));

@@ -16,8 +16,9 @@ use std::{
 
 use crate::{
     interop,
-    support::{self, DevCluster, HttpClient, eventually, heliograph, utf8},
+    support::{self, DevCluster, HttpClient, heliograph, utf8},
 };
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 const RECIPIENTS: [&str; 4] = ["bob", "carol", "dave", "erin"];
@@ -57,7 +58,7 @@ fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)>
         let after =
             messages.last().map_or(String::new(), |(_, seq)| format!("&after=normal:{seq}"));
         let path = format!("/api/v1/messages/receive/{name}?limit=100{after}");
-        let (_, response) = eventually(60, || match node.get(&path, key) {
+        let (_, response) = eventually_blocking(secs(60), || match node.get(&path, key) {
             Some(response @ (200, _)) => Ok(response),
             other => Err(other),
         });
@@ -157,9 +158,11 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
     // already acknowledged and others are still waiting in their mailboxes.
     let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let sender = spawn_sender(&nodes[0].url, &devices.alice, &stop, &count);
-    eventually(120, || match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
-        true => Ok(()),
-        false => Err(count.load(Ordering::Relaxed)),
+    eventually_blocking(secs(120), || {
+        match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
+            true => Ok(()),
+            false => Err(count.load(Ordering::Relaxed)),
+        }
     });
     let acknowledge = |number: usize| {
         let (id, _) = fetch_pending(&node, "bob", bob).swap_remove(number);
@@ -213,7 +216,7 @@ fn backup_under_load_restores_to_different_cluster_sizes() {
         assert!(found.contains(&acknowledged_after));
         // A message that is sent to the restored cluster must get a sequence number that the
         // original cluster never used.
-        eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
+        eventually_blocking(secs(60), || send(&node, &devices.alice, "bob", "new").ok_or(()));
         let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
         assert_eq!(id, "new");
         assert!(seq > 1 << 32, "the new sequence number {seq} should be above 2^32");
@@ -277,14 +280,14 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     // Take a backup after each of three messages. Message `m10` is so large that its content is
     // stored outside the Raft log, so this also tests the backup of such content.
     for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
-        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
+        eventually_blocking(secs(60), || send(&node, &alice, "bob", id).ok_or(()));
         let output = store.run("S3RVER", &with_keys);
         let output = (utf8(&output.stdout), utf8(&output.stderr));
         let count = ["1 message", "2 messages", "3 messages"][number];
         assert!(output.0.contains(&format!("{count} in s3://backups/")), "{output:?}");
     }
     // Nodes export the time of the last backup as a metric.
-    eventually(20, || {
+    eventually_blocking(secs(20), || {
         let (_, metrics) = node.get("/metrics", "").ok_or(None)?;
         let line = metrics
             .as_str()
@@ -330,7 +333,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     assert_eq!(parse_json(&restored)["messages_here"], 3);
     let _node = support::TestProcess::serve(&config);
     let node = HttpClient::new(&format!("http://{address}"));
-    eventually(60, || match node.get("/readyz", "") {
+    eventually_blocking(secs(60), || match node.get("/readyz", "") {
         Some((200, _)) => Ok(()),
         other => Err(other),
     });
@@ -351,7 +354,7 @@ fn write_fixture(release: &Path) {
     let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
     for id in ["m1", "m2"] {
-        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
+        eventually_blocking(secs(60), || send(&node, &alice, "bob", id).ok_or(()));
     }
     let to = release.join("backup");
     fs::remove_dir_all(&to).ok();
@@ -391,12 +394,12 @@ fn backups_of_past_releases_are_restored_and_served() {
 
         let _node = support::TestProcess::serve(&config);
         let node = HttpClient::new(&format!("http://{address}"));
-        eventually(60, || match node.get("/readyz", "") {
+        eventually_blocking(secs(60), || match node.get("/readyz", "") {
             Some((200, _)) => Ok(()),
             other => Err(other),
         });
         let bob = fs::read_to_string(release.join(BOB_API_KEY_FILE)).unwrap();
-        eventually(60, || send(&node, &bob, "bob", "new").ok_or(()));
+        eventually_blocking(secs(60), || send(&node, &bob, "bob", "new").ok_or(()));
         assert_eq!(fetch_pending(&node, "bob", &bob).pop().unwrap().0, "new");
         restored += 1;
     }

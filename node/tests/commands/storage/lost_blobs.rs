@@ -5,15 +5,17 @@ use std::{
     io::{BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
+    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, DevNode, HttpClient, eventually, heliograph, utf8};
+use crate::support::{self, DevCluster, DevNode, HttpClient, heliograph, utf8};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
-const TIMEOUT_SECONDS: u64 = 120;
+const TIMEOUT: Duration = secs(120);
 
 /// Lists a node's blob chunk files.
 fn chunk_files(node: &DevNode) -> Vec<PathBuf> {
@@ -23,7 +25,7 @@ fn chunk_files(node: &DevNode) -> Vec<PathBuf> {
 }
 
 fn wait_for_chunks(node: &DevNode, count: usize) {
-    eventually(TIMEOUT_SECONDS, || {
+    eventually_blocking(TIMEOUT, || {
         Some(chunk_files(node))
             .filter(|found| found.len() >= count)
             .ok_or("the node has too few chunk files")
@@ -31,7 +33,7 @@ fn wait_for_chunks(node: &DevNode, count: usize) {
 }
 
 fn post(http: &HttpClient, path: &str, key: &str, body: &Value) -> Value {
-    eventually(TIMEOUT_SECONDS, || match http.post(path, key, &body.to_string()) {
+    eventually_blocking(TIMEOUT, || match http.post(path, key, &body.to_string()) {
         Some((202, response)) => Ok(response),
         other => Err(other),
     })
@@ -43,7 +45,7 @@ fn run(dir: &Path, args: &[&str]) -> Output {
 }
 
 fn wait_for_status(dir: &Path, expected: &str) {
-    eventually(TIMEOUT_SECONDS, || match utf8(&run(dir, &["cluster", "status"]).stdout) {
+    eventually_blocking(TIMEOUT, || match utf8(&run(dir, &["cluster", "status"]).stdout) {
         status if status.contains(expected) => Ok(()),
         status => Err(status),
     });
@@ -66,7 +68,7 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
         let device = ["--device", "carol", "--key-file", key_file.to_str().unwrap()];
         heliograph(&[args, &device, &["--url", &nodes[1].url]].concat())
     };
-    eventually(TIMEOUT_SECONDS, || {
+    eventually_blocking(TIMEOUT, || {
         Some(carol(&["receive"])).filter(|out| out.status.success()).ok_or("no")
     });
     let content = STANDARD.encode([7; 100_000]);
@@ -144,7 +146,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     let failed = backup("first");
     assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
     assert!(!run(dir, &["cluster", "accept-blob-loss"]).status.success());
-    eventually(TIMEOUT_SECONDS, || {
+    eventually_blocking(TIMEOUT, || {
         run(dir, &["cluster", "accept-blob-loss", "--yes-lose-data"]);
         let status = utf8(&run(dir, &["cluster", "status"]).stdout);
         if status.contains(": healthy, ") { Ok(()) } else { Err(status) }
@@ -166,7 +168,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     assert!(restore.status.success(), "{restore:?}");
     let _node = support::TestProcess::serve(&config);
     let http = HttpClient::new(&format!("http://{address}"));
-    assert_lost(&eventually(TIMEOUT_SECONDS, || {
+    assert_lost(&eventually_blocking(TIMEOUT, || {
         match http.get("/api/v1/messages/receive/bob", bob) {
             Some((200, messages)) => Ok(messages[0].clone()),
             other => Err(other),

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
         TestProcess(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
     let log = || fs::read_to_string(dir.path().join("log")).unwrap();
     let wait_for_log = |expected: &str| -> Value {
-        support::eventually(60, || {
+        eventually_blocking(secs(60), || {
             let log = log();
             let line = log.lines().find(|line| line.contains(expected));
             line.and_then(|line| serde_json::from_str(line).ok()).ok_or(log)

@@ -1,5 +1,6 @@
 //! Checks that a newly started node exports the metrics listed in `docs/reference/metrics.md`.
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 use crate::support::{self, HttpClient};
@@ -28,7 +29,7 @@ fn documented_metrics_are_exported_at_startup() {
     );
     let mut node = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
     let client = HttpClient::new(&format!("http://{url}"));
-    let exported = support::eventually(60, || match client.get("/metrics", "") {
+    let exported = eventually_blocking(secs(60), || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });

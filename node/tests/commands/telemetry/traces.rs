@@ -8,12 +8,13 @@ use std::{
     thread,
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest, common::v1::any_value::Value,
 };
 use prost::Message as _;
 
-use crate::support::{DevCluster, HttpClient, eventually};
+use crate::support::{DevCluster, HttpClient};
 
 /// Serves OTLP requests on one connection and forwards each request body to `traces`.
 fn serve_otlp(stream: TcpStream, traces: &mpsc::Sender<Vec<u8>>) {
@@ -77,7 +78,7 @@ fn message_produces_one_trace_across_all_nodes() {
     // check each span's parent.
     let mut traces = BTreeMap::<_, BTreeSet<(String, String)>>::new();
     let mut spans = BTreeMap::new();
-    let complete = eventually(20, || {
+    let complete = eventually_blocking(secs(20), || {
         for body in receiver.try_iter() {
             let request = ExportTraceServiceRequest::decode(&body[..]).unwrap();
             for resource in request.resource_spans {

@@ -9,6 +9,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::json;
 
 use crate::{
@@ -97,7 +98,7 @@ fn start_acme_cluster(
         node.restart();
     }
     // A client that trusts only Pebble's root certificate must be able to connect to every node.
-    let root = support::eventually(30, || {
+    let root = eventually_blocking(secs(30), || {
         let request = format!("GET /roots/0 HTTP/1.0\r\nhost: {}\r\n\r\n", tls_cluster::HOST);
         let response =
             tls_cluster::send_request(&dir.join("tls"), management_port, request.as_bytes());
@@ -179,7 +180,7 @@ fn node_without_certificate_is_not_ready_or_healthy() {
     let _node =
         KillOnDrop(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
     let health_client = support::HttpClient::new(&format!("http://{health}"));
-    support::eventually(120, || match health_client.get("/readyz?exclude=certificate", "") {
+    eventually_blocking(secs(120), || match health_client.get("/readyz?exclude=certificate", "") {
         Some((200, _)) => Ok(()),
         other => Err(other),
     });
@@ -190,7 +191,7 @@ fn node_without_certificate_is_not_ready_or_healthy() {
     let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = || support::utf8(&support::heliograph(&args).stdout);
     assert!(status().contains(": degraded, "), "{}", status());
-    support::eventually(120, || match status() {
+    eventually_blocking(secs(120), || match status() {
         status if status.contains("ALARM certificate-missing") => Ok(()),
         status => Err(status),
     });

@@ -1,5 +1,7 @@
 //! Tests rotating certificates and CAs in a running cluster without dropping connections.
 
+use heliograph_testkit::{eventually_blocking, secs};
+
 use crate::{
     support::{self, utf8},
     tls_cluster::{self, TlsNode, init_tls},
@@ -69,7 +71,7 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     assert!(cluster(&["certificates"]).contains("use --store-ca to renew"));
     cluster(&["certificates", "--store-ca", tls.to_str().unwrap()]);
     for node in &nodes {
-        support::eventually(30, || match node.days_left("peer") {
+        eventually_blocking(secs(30), || match node.days_left("peer") {
             days if days > 390.0 => Ok(()),
             days => Err(days),
         });
@@ -95,7 +97,7 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     // immediately when the stored CA changes.
     init_tls(dir.path(), &["--renew"]);
     cluster(&["certificates", "--delete-ca"]);
-    support::eventually(90, || match nodes[0].days_left("client") {
+    eventually_blocking(secs(90), || match nodes[0].days_left("client") {
         days if days > 390.0 => Ok(()),
         days => Err(days),
     });

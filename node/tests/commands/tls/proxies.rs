@@ -8,6 +8,8 @@ use std::{
     thread,
 };
 
+use heliograph_testkit::{eventually_blocking, secs};
+
 use crate::{
     support::{self, PUBLIC_KEY},
     tls_cluster::{self, HOST, TlsNode},
@@ -132,7 +134,7 @@ impl<'a> Proxy<'a> {
     fn register(&self, device: &str) -> String {
         let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
         let response =
-            support::eventually(30, || match self.post("/api/v1/auth/register", "", &body) {
+            eventually_blocking(secs(30), || match self.post("/api/v1/auth/register", "", &body) {
                 response if response.starts_with("HTTP/1.1 200") => Ok(response),
                 response => Err(response),
             });
@@ -196,7 +198,7 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
     let alice = proxies[0].register("alice");
     proxies[0].register("bob");
     for proxy in &proxies {
-        support::eventually(30, || match proxy.get("/readyz", "") {
+        eventually_blocking(secs(30), || match proxy.get("/readyz", "") {
             response if response.starts_with("HTTP/1.1 200") => Ok(()),
             response => Err(response),
         });

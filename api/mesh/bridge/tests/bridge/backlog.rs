@@ -1,9 +1,9 @@
 //! Tests that the backlog preserves messages across relay outages and bridge restarts.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use heliograph_mesh_wire::stream::{FromRadioPayload, ToRadioPayload};
-use tokio::time::{sleep, timeout};
+use heliograph_testkit::eventually;
 
 use crate::support::{BridgeProcess, FakeRadio, FakeRelay, TEST_TIMEOUT, published};
 
@@ -72,12 +72,7 @@ async fn flushed_backlog_survives_kill() {
     radio_conn.publish(1).await;
     relay_conn.recv_publish().await;
     assert_eq!(backlog_size(), 0);
-    let flushed = async {
-        while backlog_size() == 0 {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, flushed).await.expect("the backlog should be written to disk");
+    eventually("the backlog is written to disk", TEST_TIMEOUT, async || backlog_size() > 0).await;
     bridge.kill().await;
     drop((radio_conn, relay_conn));
 
@@ -85,13 +80,6 @@ async fn flushed_backlog_survives_kill() {
     let _radio_conn = radio.accept(true).await;
     let mut relay_conn = relay.accept().await;
     assert_eq!(relay_conn.recv_and_ack().await, published(1));
-    let cleared = async {
-        while backlog_size() > 0 {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, cleared)
-        .await
-        .expect("the backlog file should be cleared after the acknowledgment");
+    eventually("the backlog file is emptied", TEST_TIMEOUT, async || backlog_size() == 0).await;
     bridge.stop().await;
 }
