@@ -16,6 +16,10 @@ lint:
 test *ARGS:
     cargo test --workspace {{ARGS}}
 
+# Run the tests that need third-party programs, such as Helm. `just verify` installs the programs.
+test-interop *FILTER:
+    cargo test --workspace --tests -- --ignored --skip nightly_ --skip manual_ --skip child {{FILTER}}
+
 docs:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 

@@ -33,8 +33,9 @@ fn sync_dir(path: &Path) {
     File::open(path).unwrap().sync_all().unwrap();
 }
 
-/// Entry point of the child process. Does nothing when run as an ordinary test.
+/// Entry point of the child process.
 #[test]
+#[ignore = "runs only as a child process of other tests"]
 fn child() {
     let (Ok(dir), Ok(step)) = (std::env::var(DIR_ENV), std::env::var(STEP_ENV)) else { return };
     let dir = Path::new(&dir);
@@ -105,7 +106,7 @@ fn assert_injected_errors(dir: &Path) {
 /// Runs one step in a child process with the fault library loaded.
 fn run_child(disk: &FaultyDisk, step: &str) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--exact", "child", "--nocapture"]).envs(disk.environment(7));
+    command.args(["--exact", "child", "--ignored", "--nocapture"]).envs(disk.environment(7));
     command.env("LD_PRELOAD", disk::preload_library()?);
     let status = command.env(DIR_ENV, &disk.data_dir).env(STEP_ENV, step).status()?;
     ensure!(status.success(), "{step}: {status}");

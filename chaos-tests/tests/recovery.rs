@@ -328,10 +328,6 @@ async fn run_cases(mut options: ClusterOptions, cases: &[Case]) -> Result<()> {
     };
     let mut filler = filled.await.inspect_err(|_| scenario.cluster.keep_logs())?;
     for case in cases {
-        if case.name == "partition" && !namespace::is_inside() {
-            eprintln!("skipping the partition case: it needs a separate network namespace");
-            continue;
-        }
         let recovered = measure_recovery(&mut scenario, &mut filler, case).await.context(case.name);
         recovered.inspect_err(|_| scenario.cluster.keep_logs())?;
     }
@@ -354,18 +350,21 @@ async fn run_all() -> Result<()> {
 }
 
 fn main() -> ExitCode {
-    // Handle the standard test harness arguments: `--list` and filters that select other tests.
+    const NAME: &str = "nightly_recovery";
+    // Handle the standard test harness arguments: `--list`, `--skip` and filters.
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let is_other_filter = |arg: &str| !arg.starts_with('-') && !"recovery".contains(arg);
-    if args.iter().any(|arg| arg == "--list" || is_other_filter(arg)) {
+    let is_other_filter = |arg: &str| !arg.starts_with('-') && !NAME.contains(arg);
+    let is_skipped = args.windows(2).any(|pair| pair[0] == "--skip" && NAME.contains(&pair[1]));
+    if is_skipped || args.iter().any(|arg| arg == "--list" || is_other_filter(arg)) {
         return ExitCode::SUCCESS;
     }
     if !args.iter().any(|arg| arg.ends_with("-ignored")) {
-        println!("test recovery ... ignored, takes over a minute; run by .ci/night");
+        println!("test {NAME} ... ignored, takes over a minute; run by .ci/night");
         return ExitCode::SUCCESS;
     }
     if let Err(reason) = namespace::enter() {
         eprintln!("cannot create a network namespace: {reason:#}");
+        return ExitCode::FAILURE;
     }
     let runtime = tokio::runtime::Runtime::new().expect("failed to start the Tokio runtime");
     match runtime.block_on(run_all()) {

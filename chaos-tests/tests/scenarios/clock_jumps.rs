@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 use heliograph_chaos_tests::{
     clock::unix_seconds,
     cluster::{ClockMode, ClusterOptions, LocalCluster},
-    faults::clock::find_libfaketime,
     wire::{Device, RestClient, register},
 };
 use heliograph_testkit::eventually;
@@ -31,19 +30,13 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts the cluster. Returns `None` if libfaketime is missing, except in CI, where it is
-    /// required.
-    async fn start(name: &'static str) -> Result<Option<Self>> {
-        if find_libfaketime().is_none() && std::env::var_os("CI").is_none() {
-            eprintln!("skipped: libfaketime is not installed");
-            return Ok(None);
-        }
+    async fn start(name: &'static str) -> Result<Self> {
         let options =
             ClusterOptions { clocks: ClockMode::Faulty, ..ClusterOptions::three_nodes(name) };
         let cluster = LocalCluster::start(options).await?;
         let device =
             register(&mut RestClient::new(cluster.node(1)?.http, None), "bob", TIMEOUT).await?;
-        Ok(Some(Self { cluster, device }))
+        Ok(Self { cluster, device })
     }
 
     fn rest(&self, node: u16) -> Result<RestClient> {
@@ -128,18 +121,19 @@ impl Fixture {
             let health =
                 self.cluster.status().await.expect("the status request should succeed").health;
             if (alarms > 0.0) == is_raised && health == expected {
+                Ok(())
             } else {
                 Err((alarms, health))
             }
         })
         .await;
-        Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires libfaketime"]
 async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
-    let Some(mut fixture) = Fixture::start("clocks-return").await? else { return Ok(()) };
+    let mut fixture = Fixture::start("clocks-return").await?;
     fixture.send("m-before", DAY_SECONDS, 0).await?;
     let files = fixture.send_files("before").await?;
 
@@ -164,8 +158,8 @@ async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes about 30 s; run by .ci/night"]
-async fn operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
-    let Some(mut fixture) = Fixture::start("clocks-confirm").await? else { return Ok(()) };
+async fn nightly_operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
+    let mut fixture = Fixture::start("clocks-confirm").await?;
     fixture.send("m-short", DAY_SECONDS, 0).await?;
     fixture.send("m-long", 3 * DAY_SECONDS, 0).await?;
     let old_files = fixture.send_files("before").await?;

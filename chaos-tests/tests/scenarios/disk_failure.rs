@@ -64,7 +64,7 @@ async fn assert_alive(scenario: &Scenario, node: u16) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; run by .ci/night"]
-async fn node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Result<()> {
+async fn nightly_node_with_failed_disk_keeps_serving_and_recovers_automatically() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let mut scenario = Scenario::start(
         ClusterOptions::three_nodes_with_faulty_disks("fail-safe", run.seed),

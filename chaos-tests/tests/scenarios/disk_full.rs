@@ -79,15 +79,14 @@ fn write_tmpfs_wrapper() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the reason why a private tmpfs cannot be mounted, or `None` if it can.
-fn tmpfs_unavailable_reason() -> Option<String> {
+/// Fails if this machine does not let the test mount a private tmpfs.
+fn check_tmpfs_support() -> Result<()> {
     let mut probe = Command::new("unshare");
     probe.args(["--user", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "tmpfs", "/mnt"]);
-    match probe.output() {
-        Ok(output) if output.status.success() => None,
-        Ok(output) => Some(String::from_utf8_lossy(&output.stderr).into_owned()),
-        Err(error) => Some(error.to_string()),
-    }
+    let output = probe.output().context("cannot run `unshare`")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cannot mount a private tmpfs: {stderr}");
+    Ok(())
 }
 
 /// Returns the path of a file that is used to fill a node's disk, inside the node's mount
@@ -261,11 +260,8 @@ async fn wait_for_degraded(cluster: &mut LocalCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; run by .ci/night"]
-async fn low_disk_space_rejects_messages_until_space_is_added() -> Result<()> {
-    if let Some(reason) = tmpfs_unavailable_reason() {
-        eprintln!("skipped: cannot mount a private tmpfs: {reason}");
-        return Ok(());
-    }
+async fn nightly_low_disk_space_rejects_messages_until_space_is_added() -> Result<()> {
+    check_tmpfs_support()?;
     let mut options = ClusterOptions::three_nodes("low-space");
     options.binary = Some(write_tmpfs_wrapper()?);
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();

@@ -45,7 +45,7 @@ fn destroy_log_tail(data_dir: &Path, loss: TailLoss) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; run by .ci/night"]
-async fn node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result<()> {
+async fn nightly_node_with_truncated_log_forms_no_quorum_and_reseeds() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("log-end"), WorkloadConfig::light()).await?;
     for (name, loss) in TAIL_LOSSES {

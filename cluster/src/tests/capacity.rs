@@ -253,7 +253,7 @@ fn simulate_repair(mut view: ClusterView, dead: &BTreeSet<NodeId>) -> (usize, us
 
 #[test]
 #[ignore = "takes a minute or more: .ci/night runs it"]
-fn failover_of_100_node_cluster_matches_capacity_model() {
+fn nightly_failover_of_100_node_cluster_matches_capacity_model() {
     let view = large_cluster();
     let zone: BTreeSet<NodeId> = (1..=100).map(NodeId).filter(|id| id.0 % ZONES == 0).collect();
     let one_node = BTreeSet::from([NodeId(42)]);

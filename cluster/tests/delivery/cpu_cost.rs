@@ -23,7 +23,7 @@ fn thread_cpu_time() -> Duration {
 /// Run with `cargo test -p heliograph-cluster --test delivery -- --ignored --nocapture cpu_cost`.
 #[test]
 #[ignore = "only prints measurements, which depend on the machine's load"]
-fn cpu_cost_of_entity_changes_and_messages() {
+fn manual_cpu_cost_of_entity_changes_and_messages() {
     const CONCURRENCY: usize = 1_000;
     const ROUNDS: usize = 10;
     simulate(1, |seed| async move {

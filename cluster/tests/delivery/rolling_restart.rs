@@ -126,7 +126,7 @@ async fn restart_each_node(cluster: &mut Cluster, endpoints: &Endpoints) {
 
 #[test]
 #[ignore = "takes over a minute; run by .ci/night"]
-fn sim_rolling_restart_keeps_latency_below_one_second() {
+fn nightly_sim_rolling_restart_keeps_latency_below_one_second() {
     simulate(36, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
         let open = (0..NODES).map(|node| Some(Arc::new(cluster.relay(node)))).collect();

@@ -10,17 +10,12 @@ use crate::{interop::run_script, support::DevCluster};
 /// The API must accept every request that the OpenAPI document allows and reject all others. Every
 /// response must match the document.
 #[test]
+#[ignore = "requires Schemathesis"]
 fn api_conforms_to_openapi_spec_under_schemathesis() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    let output = run_script(
-        "python3",
-        "openapi_fuzz.py",
-        "python/schemathesis",
-        &[&nodes[0].url],
-        Path::new(""),
-    );
+    let output = run_script("python3", "openapi_fuzz.py", &[&nodes[0].url], Path::new(""));
     // `run_script` also checks the exit code, which is nonzero if Schemathesis finds a violation.
-    assert!(output.is_none_or(|output| output.contains(" passed, ")));
+    assert!(output.contains(" passed, "), "{output}");
 }

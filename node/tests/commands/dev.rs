@@ -60,7 +60,7 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
     let printed = dev.output();
     let command =
         printed.split("To restart the stopped node:").nth(1).unwrap().lines().nth(1).unwrap();
-    support::run_bash(command);
+    support::run_shell(command);
     wait_for_pending(&b, &bob, &["m1", "m2"]);
     let restarted = dev.nodes();
     assert_ne!(restarted[1].pid, nodes[1].pid);
@@ -86,12 +86,8 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 }
 
 #[test]
+#[ignore = "requires curl, bash, dash and zsh"]
 fn printed_quickstart_works_when_pasted() {
-    if !support::is_installed("curl") {
-        // A new development machine may not have curl. CI installs it.
-        eprintln!("skipped: curl is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     dev.wait_until_ready();
@@ -103,7 +99,7 @@ fn printed_quickstart_works_when_pasted() {
         !script.contains('#'),
         "the script should have no comments, because interactive zsh rejects them"
     );
-    for shell in ["bash", "dash", "zsh"].into_iter().filter(|shell| support::is_installed(shell)) {
+    for shell in ["bash", "dash", "zsh"] {
         // The script derives device ids from the current second. Use the shell's name instead, so
         // that runs within the same second do not collide.
         let transcript = support::paste_into_shell(

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    support::{self, DevCluster, TestProcess, utf8},
+    support::{DevCluster, TestProcess, utf8},
     tls_cluster::{self, TlsNode},
 };
 
@@ -18,20 +18,9 @@ pub(crate) fn packages_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/interop")
 }
 
-/// Runs an interop script, asserts that it succeeds, and returns its standard output. Returns
-/// `None` if `program` or `required_package` is not installed.
-pub(crate) fn run_script(
-    program: &str,
-    script: &str,
-    required_package: &str,
-    args: &[&str],
-    ca_file: &Path,
-) -> Option<String> {
+/// Runs an interop script, asserts that it succeeds, and returns its standard output.
+pub(crate) fn run_script(program: &str, script: &str, args: &[&str], ca_file: &Path) -> String {
     let packages = packages_dir();
-    if !support::is_installed(program) || !packages.join(required_package).exists() {
-        eprintln!("skipped: {program} or {required_package} is not installed");
-        return None;
-    }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(script);
     let output = Command::new(program)
         .arg(script)
@@ -40,12 +29,13 @@ pub(crate) fn run_script(
         .env("NODE_PATH", packages.join("node_modules"))
         .env("NODE_EXTRA_CA_CERTS", ca_file)
         .output()
-        .unwrap();
+        .unwrap_or_else(|error| panic!("cannot run {program}: {error}"));
     assert!(output.status.success(), "{program}: {}{}", utf8(&output.stdout), utf8(&output.stderr));
-    Some(utf8(&output.stdout).trim().to_owned())
+    utf8(&output.stdout).trim().to_owned()
 }
 
 #[test]
+#[ignore = "requires Python and Node.js with WebSocket packages"]
 fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = tls_cluster::start(dir.path(), 397);
@@ -54,89 +44,77 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     // Users often type the URL with a trailing slash.
     let gateway = |node: &TlsNode| format!("https://127.0.0.1:{}/", node.http);
     let args = [&gateway(&nodes[0]), ca_file.to_str().unwrap(), &gateway(&nodes[2])];
-    let python = run_script("python3", "phone.py", "python/websockets", &args, &ca_file);
-    let node = run_script("node", "phone.js", "node_modules/ws", &[&gateway(&nodes[1])], &ca_file);
-    for output in [python, node].into_iter().flatten() {
-        assert_eq!(output, "passed");
-    }
+    let python = run_script("python3", "phone.py", &args, &ca_file);
+    let node = run_script("node", "phone.js", &[&gateway(&nodes[1])], &ca_file);
+    assert_eq!([python, node], ["passed"; 2]);
 }
 
 #[test]
+#[ignore = "requires pyhpke and Node.js"]
 fn web_app_encryption_interoperates_with_pyhpke() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
-    let output = run_script("python3", "web_hpke.py", "python/pyhpke", &[page], Path::new(""));
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("python3", "web_hpke.py", &[page], Path::new(""));
+    assert_eq!(output, "passed");
 }
 
 #[test]
+#[ignore = "requires Node.js"]
 fn web_app_encryption_interoperates_with_meshtastic() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
-    let output = run_script("node", "web_crypto.mjs", "node_modules", &[page], Path::new(""));
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("node", "web_crypto.mjs", &[page], Path::new(""));
+    assert_eq!(output, "passed");
 }
 
 #[test]
+#[ignore = "requires pyhpke"]
 fn cli_encryption_interoperates_with_pyhpke() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
     let args = [env!("CARGO_BIN_EXE_heliograph"), &nodes[0].url];
-    let output = run_script("python3", "cli_hpke.py", "python/pyhpke", &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("python3", "cli_hpke.py", &args, Path::new(""));
+    assert_eq!(output, "passed");
 }
 
 #[test]
+#[ignore = "requires OpenAPI client generators"]
 fn clients_generated_from_openapi_exchange_messages() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
-    for (program, script, required_package) in [
-        ("python3", "generated.py", "python/openapi_python_client"),
-        ("node", "generated.js", "node_modules/openapi-fetch"),
-    ] {
-        let output = run_script(program, script, required_package, &[&nodes[0].url], Path::new(""));
-        assert!(output.is_none_or(|output| output == "passed"), "{script}");
+    for (program, script) in [("python3", "generated.py"), ("node", "generated.js")] {
+        let output = run_script(program, script, &[&nodes[0].url], Path::new(""));
+        assert_eq!(output, "passed", "{script}");
     }
 }
 
 #[test]
+#[ignore = "requires paho-mqtt and the Mosquitto clients"]
 fn mqtt_listener_interoperates_with_paho() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     dev.wait_until_ready();
     let cluster = dir.path().join("cluster.json");
     let args = [cluster.to_str().unwrap()];
-    let output = run_script("python3", "mqtt_clients.py", "python/paho", &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("python3", "mqtt_clients.py", &args, Path::new(""));
+    assert_eq!(output, "passed");
 }
 
 /// Follows the README in a real browser, with two users on different nodes.
 #[test]
+#[ignore = "requires Chromium and Playwright"]
 fn two_browsers_exchange_messages_in_web_app() {
-    if !support::is_installed("chromium") {
-        eprintln!("skipped: chromium is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let output = run_script(
-        "node",
-        "web_home.js",
-        "node_modules/playwright-core",
-        &[&nodes[0].url],
-        Path::new(""),
-    );
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("node", "web_home.js", &[&nodes[0].url], Path::new(""));
+    assert_eq!(output, "passed");
 }
 
 /// Tests the Meshtastic web app in a real browser, with `heliograph radio` as a simulated radio.
 #[test]
+#[ignore = "requires Chromium and Playwright"]
 fn web_app_exchanges_messages_with_radio() {
-    if !support::is_installed("chromium") {
-        eprintln!("skipped: chromium is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let tiles = ("HELIOGRAPH_OPERATOR__MAP_TILES", "https://tiles.example.org/{z}/{x}/{y}.png");
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &[tiles]);
@@ -144,7 +122,6 @@ fn web_app_exchanges_messages_with_radio() {
     let (name, reply) = ("Alp Hut", "Kommt herauf!");
     let _radio = TestProcess::spawn(&["radio", "--name", name, "--auto-reply", reply], dir.path());
     let args = [&nodes[0].url, name, reply];
-    let packages_dir = "node_modules/playwright-core";
-    let output = run_script("node", "web_messages.js", packages_dir, &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "passed"));
+    let output = run_script("node", "web_messages.js", &args, Path::new(""));
+    assert_eq!(output, "passed");
 }

@@ -171,7 +171,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     // receive.
     let output = gateway("add").unwrap();
     let line = output.lines().find_map(|line| line.strip_prefix("  meshtastic ")).unwrap();
-    let words = support::run_bash(&format!("printf '%s\\n' {line}"));
+    let words = support::run_shell(&format!("printf '%s\\n' {line}"));
     let setting = |name| words.lines().skip_while(|word| *word != name).nth(1).expect(name);
     assert_eq!(setting("mqtt.address"), format!("relay.example.org:{mqtt}"));
     let others = ["mqtt.tls_enabled", "lora.ignore_mqtt", "name"].map(setting);

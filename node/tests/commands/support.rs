@@ -91,12 +91,6 @@ pub(crate) fn interrupt(child: Child) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// Returns `true` if `program` is on the `PATH`.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
-}
-
 /// Runs `script` as if a user had pasted it into an interactive shell, and returns the standard
 /// output. The shell loads no user configuration. Panics if the shell prints an error.
 pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
@@ -118,9 +112,9 @@ pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
     utf8(&output.stdout)
 }
 
-/// Runs a script with Bash, asserts that it succeeds, and returns its standard output.
-pub(crate) fn run_bash(script: &str) -> String {
-    let output = Command::new("bash").args(["-eu", "-c", script]).output().unwrap();
+/// Runs a script with `sh`, asserts that it succeeds, and returns its standard output.
+pub(crate) fn run_shell(script: &str) -> String {
+    let output = Command::new("sh").args(["-eu", "-c", script]).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
     stdout

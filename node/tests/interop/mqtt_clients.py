@@ -7,7 +7,6 @@ packet and receives the echo. Topics outside the mesh must be rejected.
 """
 
 import json
-import shutil
 import subprocess
 import sys
 import threading
@@ -79,7 +78,6 @@ def mosquitto(version):
 
 for version in (mqtt.MQTTv311, mqtt.MQTTv5):
     paho(version)
-if shutil.which("mosquitto_pub") and shutil.which("mosquitto_sub"):
-    for version in ("mqttv311", "mqttv5"):
-        mosquitto(version)
+for version in ("mqttv311", "mqttv5"):
+    mosquitto(version)
 print("passed")

@@ -119,17 +119,12 @@ fn commands_in_alerts_and_runbooks_exist() {
 }
 
 #[test]
+#[ignore = "requires promtool"]
 fn alert_rules_pass_promtool_tests() {
-    let test = Command::new("promtool")
+    let output = Command::new("promtool")
         .args(["test", "rules", "tests/repository/alerts.yaml"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output();
-    match test {
-        Ok(output) => {
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr))
-        }
-        Err(error) => {
-            eprintln!("skipped: cannot run promtool (Debian package `prometheus`): {error}")
-        }
-    }
+        .output()
+        .expect("promtool should be installed (Debian package `prometheus`)");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -24,9 +24,8 @@ const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 /// API groups of custom resources, for which the validator has no schema.
 const CRD_API_GROUPS: [&str; 2] = ["gateway.networking.k8s.io/", "monitoring.coreos.com/"];
 
-/// Runs a program with the test's Python packages available. Returns `None` if the program cannot
-/// be started.
-fn run(program: &str, args: &[&str]) -> Option<Output> {
+/// Runs a program with the test's Python packages available.
+fn run(program: &str, args: &[&str]) -> Output {
     let prepend_path = |variable: &str, first: PathBuf| {
         let existing = env::var_os(variable).unwrap_or_default();
         env::join_paths([first].into_iter().chain(env::split_paths(&existing))).unwrap()
@@ -36,30 +35,29 @@ fn run(program: &str, args: &[&str]) -> Option<Output> {
         .env("PATH", prepend_path("PATH", Path::new(PYTHON_PACKAGES_DIR).join("bin")))
         .env("PYTHONPATH", prepend_path("PYTHONPATH", PYTHON_PACKAGES_DIR.into()))
         .output();
-    result.inspect_err(|error| eprintln!("skipped: cannot run {program}: {error}")).ok()
+    result.unwrap_or_else(|error| panic!("cannot run {program}: {error}"))
 }
 
 fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
 }
 
-/// Renders the chart with `values` and a cluster id. Returns the manifests or Helm's error, or
-/// `None` if `helm` is not installed.
-fn render_chart(values: &Value) -> Option<Result<String, String>> {
+/// Renders the chart with `values` and a cluster id. Returns the manifests or Helm's error.
+fn render_chart(values: &Value) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
     // Helm accepts JSON as a values file, because JSON is valid YAML.
     fs::write(&file, values.to_string()).unwrap();
     let id = format!("clusterId={}", "ab".repeat(16));
     let values = ["--set", &id, "--values", file.to_str().unwrap()];
-    let output = run("helm", &[&["template", "heliograph", CHART_DIR], &values[..]].concat())?;
+    let output = run("helm", &[&["template", "heliograph", CHART_DIR], &values[..]].concat());
     if output.status.success() {
         // Unlike `helm template`, `helm lint` also checks the post-install notes.
-        let lint = run("helm", &[&["lint", "--strict", CHART_DIR], &values[..]].concat())?;
+        let lint = run("helm", &[&["lint", "--strict", CHART_DIR], &values[..]].concat());
         assert!(lint.status.success(), "{}", combined_output(&lint));
-        return Some(Ok(String::from_utf8(output.stdout).unwrap()));
+        return Ok(String::from_utf8(output.stdout).unwrap());
     }
-    Some(Err(combined_output(&output)))
+    Err(combined_output(&output))
 }
 
 /// Returns chart values that enable all features that can be combined.
@@ -135,6 +133,7 @@ fn assert_restricted_and_retained(rendered: &str) {
 }
 
 #[test]
+#[ignore = "requires helm and kubernetes-validate"]
 fn rendered_manifests_pass_kubernetes_validation() {
     let acme = json!({ "names": ["relay.example.org"], "http": true });
     let mut client = all_features_values()["client"].clone();
@@ -148,23 +147,17 @@ fn rendered_manifests_pass_kubernetes_validation() {
     let dir = tempfile::tempdir().unwrap();
     let mut files = Vec::new();
     for (index, values) in all_values.iter().enumerate() {
-        let Some(rendered) = render_chart(values) else { return };
+        let rendered = render_chart(values);
         let file = dir.path().join(format!("{index}.yaml"));
         let rendered = rendered.unwrap();
         assert_restricted_and_retained(&rendered);
         fs::write(&file, rendered).unwrap();
         files.push(file.to_str().unwrap().to_owned());
     }
-    let package = run("python3", &["-c", "import kubernetes_validate"]);
-    if package.is_none_or(|output| !output.status.success()) {
-        eprintln!("skipped: kubernetes-validate is not installed");
-        return;
-    }
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
     let versions = KUBERNETES_VERSIONS.iter().flat_map(|version| ["-k", version]);
     let args = ["-m", "kubernetes_validate", "--strict"].into_iter().chain(versions);
     let checked = run("python3", &args.chain(files.iter().copied()).collect::<Vec<_>>());
-    let checked = checked.unwrap();
     let printed = combined_output(&checked);
     assert!(checked.status.success(), "{printed}");
     let passed = printed.matches("passed for resource statefulset/").count();
@@ -176,6 +169,7 @@ fn rendered_manifests_pass_kubernetes_validation() {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn chart_rejects_invalid_values() {
     let proxied = json!({ "publicUrl": "https://relay.example.org" });
     let turn = json!({ "turnUrls": ["turn:turn.example.org:3478"] });
@@ -203,15 +197,12 @@ fn chart_rejects_invalid_values() {
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
     ] {
-        let Some(rendered) = render_chart(&values) else { return };
-        let error = rendered.expect_err(&values.to_string());
+        let error = render_chart(&values).expect_err(&values.to_string());
         assert!(error.contains(expected), "{values}: {error}");
     }
     for id in ["", "ab", "the id of the cluster, as it is read"] {
         let id = format!("clusterId={id}");
-        let Some(output) = run("helm", &["template", CHART_DIR, "--set-literal", &id]) else {
-            return;
-        };
+        let output = run("helm", &["template", CHART_DIR, "--set-literal", &id]);
         assert!(
             combined_output(&output).contains("copy the id from the cluster.toml"),
             "{}",
@@ -221,11 +212,9 @@ fn chart_rejects_invalid_values() {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn volume_claim_matches_configured_node_zone() {
-    let Some(rendered) = render_chart(&json!({ "zones": all_features_values()["zones"] })) else {
-        return;
-    };
-    let rendered = rendered.unwrap();
+    let rendered = render_chart(&json!({ "zones": all_features_values()["zones"] })).unwrap();
     for (node, zone, class) in [(1, "east", "e"), (2, "west", "w"), (3, "east", "e")] {
         let member =
             rendered.lines().find(|line| line.contains(&format!("{{ id = {node},"))).unwrap();
@@ -238,13 +227,11 @@ fn volume_claim_matches_configured_node_zone() {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn chart_rejects_restore_on_upgrade() {
     let id = "ab".repeat(16);
     let values = format!("clusterId={id},restore.from=s3://a/b,restore.keysSecretName=k");
-    let Some(output) = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values])
-    else {
-        return;
-    };
+    let output = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values]);
     assert!(
         combined_output(&output).contains("can only be used with `helm install`"),
         "{}",
@@ -277,6 +264,7 @@ fn start_fake_api_server() -> String {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn chart_rejects_scale_down_without_removed_nodes() {
     let kubernetes = start_fake_api_server();
     let server_args =
@@ -291,7 +279,7 @@ fn chart_rejects_scale_down_without_removed_nodes() {
     ] {
         let values = format!("clusterId={},{values}", "ab".repeat(16));
         let command = ["template", "heliograph", CHART_DIR, "-n", "relay", "--set", &values];
-        let Some(output) = run("helm", &[&command[..], &server_args].concat()) else { return };
+        let output = run("helm", &[&command[..], &server_args].concat());
         let printed = combined_output(&output);
         assert_eq!(output.status.success(), error.is_none(), "{values}: {printed}");
         assert!(error.is_none_or(|error| printed.contains(error)), "{values}: {printed}");
@@ -301,9 +289,9 @@ fn chart_rejects_scale_down_without_removed_nodes() {
 /// The image has no shell, so each container, including those of `helm test`, must run one valid
 /// `heliograph` command.
 #[test]
+#[ignore = "requires helm"]
 fn chart_container_commands_are_accepted_by_cli() {
-    let Some(rendered) = render_chart(&all_features_values()) else { return };
-    let rendered = rendered.unwrap();
+    let rendered = render_chart(&all_features_values()).unwrap();
     let commands = rendered.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
@@ -336,10 +324,11 @@ fn chart_container_commands_are_accepted_by_cli() {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn readiness_probe_excludes_certificate_with_acme() {
     let acme = json!({ "acme": { "names": ["relay.example.org"] } });
     for (values, is_excluded) in [(acme, true), (json!({}), false)] {
-        let Some(rendered) = render_chart(&values) else { return };
+        let rendered = render_chart(&values);
         assert_eq!(rendered.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
     }
 }
@@ -348,6 +337,7 @@ fn readiness_probe_excludes_certificate_with_acme() {
 /// set it. A written default would be reported as a mismatch after an operator changes the setting
 /// with `cluster set`.
 #[test]
+#[ignore = "requires helm"]
 fn chart_writes_cluster_settings_only_when_set() {
     let set = json!({
         "client": { "registration": "open", "acknowledgement": "pong" },
@@ -355,8 +345,7 @@ fn chart_writes_cluster_settings_only_when_set() {
         "calls": { "stunUrls": [], "turnUrls": [] },
     });
     for (values, is_written) in [(json!({}), false), (set, true)] {
-        let Some(rendered) = render_chart(&values) else { return };
-        let rendered = rendered.unwrap();
+        let rendered = render_chart(&values).unwrap();
         for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
             assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
         }
@@ -364,6 +353,7 @@ fn chart_writes_cluster_settings_only_when_set() {
 }
 
 #[test]
+#[ignore = "requires helm"]
 fn deprecated_values_work_unless_replacement_is_set() {
     let mut current = all_features_values();
     current["traces"] = json!({ "collectorUrl": "http://collector:4318" });
@@ -386,8 +376,7 @@ fn deprecated_values_work_unless_replacement_is_set() {
         let mut both = json!({});
         set(&mut both, old.clone(), &value);
         set(&mut both, new.clone(), &value);
-        let Some(rendered) = render_chart(&both) else { return };
-        let error = rendered.unwrap_err();
+        let error = render_chart(&both).unwrap_err();
         assert!(error.contains(&conflict), "{error}");
         set(&mut deprecated, old, &value);
         set(&mut current, new, &value);
@@ -399,18 +388,18 @@ fn deprecated_values_work_unless_replacement_is_set() {
             json!([{ "issuer": "a", "audience": "b", url_key: "https://a.example" }]);
         values["mosaic"]["users"] = json!(users);
     }
-    let expected = render_chart(&current).unwrap().unwrap();
-    assert_eq!(render_chart(&deprecated).unwrap().unwrap(), expected);
+    let expected = render_chart(&current).unwrap();
+    assert_eq!(render_chart(&deprecated).unwrap(), expected);
     let everybody = json!({ "mosaic": { "enabled": true, "users": "everybody" } });
-    assert!(render_chart(&everybody).unwrap().unwrap().contains("users = \"everyone\""));
+    assert!(render_chart(&everybody).unwrap().contains("users = \"everyone\""));
 }
 
 /// Checks that the ConfigMap still contains `heliograph.toml` with the old key names. Pods of
 /// release 0.2 read that file if they restart during a rolling upgrade.
 #[test]
+#[ignore = "requires helm"]
 fn config_map_keeps_file_with_old_key_names() {
-    let Some(rendered) = render_chart(&all_features_values()) else { return };
-    let rendered = rendered.unwrap();
+    let rendered = render_chart(&all_features_values()).unwrap();
     let (_, legacy) = rendered.split_once("  heliograph.toml: |\n").unwrap();
     let legacy: toml::Table = legacy.split("\n---").next().unwrap().parse().unwrap();
     assert!(!legacy.contains_key("metrics"));

@@ -278,7 +278,7 @@ fn frontend_crates_are_referenced_in_one_file() {
 }
 
 /// Returns all Rust files under `dir`.
-fn rust_files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let expand = |path: PathBuf| if path.is_dir() { rust_files(&path) } else { vec![path] };
     let files = entries.flat_map(expand);

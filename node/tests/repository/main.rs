@@ -9,6 +9,7 @@ mod feature_unification;
 mod helm_chart;
 mod helm_template;
 mod helm_values;
+mod ignored_tests;
 mod layers;
 mod metrics;
 mod module_cycles;

@@ -39,9 +39,9 @@ fn config(dir: &Path) -> SegmentLogConfig {
     config
 }
 
-/// Entry point of the child process that the crash tests kill. It does nothing when run as a normal
-/// test.
+/// Entry point of the child process that the crash tests kill.
 #[test]
+#[ignore = "runs only as a child process of other tests"]
 fn child() {
     let Ok(dir) = std::env::var(DIR_ENV_VAR) else { return };
     let (log, report) = SegmentLog::open(config(Path::new(&dir))).expect("opening should succeed");
@@ -152,7 +152,7 @@ impl AckedWrites {
 fn spawn_child(dir: &Path, environment: &[(&str, &Path)]) -> (Child, BufReader<ChildStdout>) {
     let mut command =
         Command::new(std::env::current_exe().expect("the test binary's path should be available"));
-    command.args(["--exact", "log_crash::child", "--nocapture", "--test-threads=1"]);
+    command.args(["--exact", "log_crash::child", "--ignored", "--nocapture", "--test-threads=1"]);
     command.env(DIR_ENV_VAR, dir).envs(environment.iter().copied());
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the child process should start");
     let output = BufReader::new(child.stdout.take().expect("stdout was configured as a pipe"));

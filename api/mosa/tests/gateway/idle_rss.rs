@@ -54,7 +54,7 @@ fn connect(address: SocketAddr, key: &ApiKey) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures resident memory, so it must run alone in the process"]
-async fn idle_connection_stays_within_rss_budget() {
+async fn manual_idle_connection_stays_within_rss_budget() {
     let server = TestServer::start();
     let key = server.relay.device("bob");
     let address = server.address;

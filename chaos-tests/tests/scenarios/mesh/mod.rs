@@ -58,7 +58,7 @@ struct Round {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes over a minute; run by .ci/night"]
-async fn mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()> {
+async fn nightly_mesh_messages_and_payments_stay_consistent_under_faults() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let billing = FakeBtcPay::start(run.rng.random()).await?;
     let mut options = ClusterOptions { mqtt_enabled: true, ..ClusterOptions::three_nodes("mesh") };

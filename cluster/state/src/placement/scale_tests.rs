@@ -155,7 +155,7 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
 #[test]
 #[ignore = "benchmark whose timings depend on machine load"]
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
-fn measure_planning_time_at_scale() {
+fn manual_planning_time_at_scale() {
     let measure = |label: &str, view: &ClusterView, limits: PlannerLimits| {
         let mut times: Vec<_> = (0..21)
             .map(|_| {

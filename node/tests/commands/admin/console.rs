@@ -8,11 +8,8 @@ use crate::{
 };
 
 #[test]
+#[ignore = "requires Chromium and Playwright"]
 fn console_shows_problems_and_remedies_in_browser() {
-    if !support::is_installed("chromium") {
-        eprintln!("skipped: chromium is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     dev.wait_until_ready();
@@ -27,7 +24,6 @@ fn console_shows_problems_and_remedies_in_browser() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/admin/files");
     let cluster = dir.path().join("cluster.json");
     let args = [page, cluster.to_str().unwrap(), &names.join(",")];
-    let packages = "node_modules/playwright-core";
-    let output = run_script("node", "console.mjs", packages, &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "console checks passed"));
+    let output = run_script("node", "console.mjs", &args, Path::new(""));
+    assert_eq!(output, "console checks passed");
 }

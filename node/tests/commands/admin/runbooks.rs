@@ -176,7 +176,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     let _unaccepted = TcpStream::connect(node.client.address()).unwrap();
     node.wait_for_log("failed to accept connection");
     node.wait_for_log("Too many open files");
-    established.set_read_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
+    established.set_read_timeout(Some(TIMEOUT)).unwrap();
     established
         .write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
         .unwrap();
@@ -202,8 +202,8 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
             " ".repeat(BODY_BYTES - 1 - body.len())
         );
         let mut stream = TcpStream::connect(client.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
-        stream.set_write_timeout(Some(Duration::from_secs(TIMEOUT))).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         // Ignore write errors, because the node may reject the request at any time.
         let _ = stream.write_all(request.as_bytes());
         stream

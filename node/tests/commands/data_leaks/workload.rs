@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
 
 use super::canary::{Canaries, Retention};
-use crate::support::{self, DevNode, HttpClient};
+use crate::support::{DevNode, HttpClient};
 
 /// Size of a message body that is too large for a row of the state store, so it is stored
 /// separately as a blob.

@@ -32,11 +32,8 @@ impl Drop for TurnServer {
 }
 
 #[test]
+#[ignore = "requires coturn"]
 fn status_issues_working_turn_credentials_to_devices_only() {
-    if !support::is_installed("turnserver") {
-        eprintln!("skipped: coturn is not installed");
-        return;
-    }
     const SECRET: &str = "0123456789abcdef";
     let dir = tempfile::tempdir().unwrap();
     let (http, turn) = (support::free_port(), support::free_port());

@@ -20,21 +20,30 @@ use crate::{
 };
 
 #[test]
-fn record_survives_kill_of_accepting_node() {
+#[ignore = "requires aioquic"]
+fn independent_client_reads_record_after_kill_of_accepting_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
     let cluster = dir.path().join("cluster.json");
     let run_interop_client = |node: &str, action: &str| {
         let args = [cluster.to_str().unwrap(), node, action];
-        let output =
-            interop::run_script("python3", "mosaic.py", "python/aioquic", &args, Path::new(""));
-        assert!(
-            output.is_none_or(|output| output == "passed"),
-            "{action} should pass on node {node}"
-        );
+        let output = interop::run_script("python3", "mosaic.py", &args, Path::new(""));
+        assert_eq!(output, "passed", "{action} should pass on node {node}");
     };
     run_interop_client("0", "publish");
+    run_interop_client("2", "tcp");
+    support::kill(nodes[0].pid);
+    for node in ["1", "2"] {
+        run_interop_client(node, "read");
+    }
+}
+
+#[test]
+fn record_survives_kill_of_accepting_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
     let (data, key) = (dir.path().to_str().unwrap(), dir.path().join("key"));
     let mosaic = |args: &[&str]| {
         let output = heliograph(&[&["mosaic"], args].concat());
@@ -57,11 +66,7 @@ fn record_survives_kill_of_accepting_node() {
         other => Err(other),
     });
     assert!(page.to_string().contains("here I am"), "{page}");
-    run_interop_client("2", "tcp");
     support::kill(nodes[0].pid);
-    for node in ["1", "2"] {
-        run_interop_client(node, "read");
-    }
     for action in [user.trim(), record] {
         // The first node is down, so the client must fall back to the next node.
         let (code, output, error) = mosaic(&[&["read", action][..], &data_dir_args].concat());

@@ -26,7 +26,7 @@ fn submit(dir: &Path, message: &MosaicMessage) -> ResultCode {
             other => panic!("{other:?}"),
         }
     };
-    let exchange = async { tokio::time::timeout(Duration::from_secs(TIMEOUT), exchange).await };
+    let exchange = async { tokio::time::timeout(TIMEOUT, exchange).await };
     tokio::runtime::Runtime::new().unwrap().block_on(exchange).unwrap()
 }
 

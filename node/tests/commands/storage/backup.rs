@@ -233,19 +233,16 @@ struct ObjectStore {
 }
 
 impl ObjectStore {
-    fn start(dir: &Path) -> Option<Self> {
+    fn start(dir: &Path) -> Self {
         let packages = interop::packages_dir().join("node_modules");
-        if !support::is_installed("node") || !packages.join("s3rver").exists() {
-            eprintln!("skipped: Node.js or s3rver is not installed");
-            return None;
-        }
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/s3_server.js");
         let mut process = Command::new("node");
         let process = process.arg(script).arg(dir).env("NODE_PATH", packages);
         let mut process = process.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut url = String::new();
         BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
-        Some(Self { _process: process, url: url.trim().to_owned() })
+        assert!(!url.is_empty(), "s3rver did not start");
+        Self { _process: process, url: url.trim().to_owned() }
     }
 
     fn run(&self, key: &str, args: &[&str]) -> Output {
@@ -261,10 +258,11 @@ impl ObjectStore {
 }
 
 #[test]
+#[ignore = "requires s3rver"]
 fn s3_backups_are_rotated_authenticated_and_restorable() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let Some(store) = ObjectStore::start(&dir.path().join("store")) else { return };
+    let store = ObjectStore::start(&dir.path().join("store"));
     let mut dev = DevCluster::start(&dir.path().join("old"), 1);
     let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));

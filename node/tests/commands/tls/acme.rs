@@ -120,11 +120,8 @@ fn start_acme_cluster(
 }
 
 #[test]
+#[ignore = "requires pebble"]
 fn cluster_obtains_certificate_with_tls_alpn_challenge() {
-    if !support::is_installed("pebble") {
-        eprintln!("skipped: pebble is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let challenge_ports = |nodes: &[TlsNode]| (CLOSED_PORT, nodes[2].http);
     let (mut nodes, _ca_processes) =
@@ -144,11 +141,8 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
 }
 
 #[test]
+#[ignore = "requires pebble"]
 fn cluster_obtains_certificate_with_http_challenge() {
-    if !support::is_installed("pebble") {
-        eprintln!("skipped: pebble is not installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let http_ports = [0; 3].map(|_| support::free_port());
     let listen = |index: usize| format!("http-listen = \"127.0.0.1:{}\"\n", http_ports[index]);

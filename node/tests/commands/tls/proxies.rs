@@ -180,21 +180,12 @@ fn send_until_stopped(
 }
 
 #[test]
+#[ignore = "requires nginx and Caddy"]
 fn rolling_restart_behind_documented_proxies_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
-    if !support::is_installed("nginx") && !support::is_installed("caddy") {
-        eprintln!("skipped: neither nginx nor caddy is installed");
-        return;
-    }
     let mut nodes = tls_cluster::start(dir.path(), 397);
     nodes.iter().for_each(TlsNode::wait_until_ready);
-    let mut proxies = Vec::new();
-    if support::is_installed("nginx") {
-        proxies.push(Proxy::nginx(dir.path(), &nodes));
-    }
-    if support::is_installed("caddy") {
-        proxies.push(Proxy::caddy(dir.path(), &nodes));
-    }
+    let proxies = [Proxy::nginx(dir.path(), &nodes), Proxy::caddy(dir.path(), &nodes)];
     let alice = proxies[0].register("alice");
     proxies[0].register("bob");
     for proxy in &proxies {
