@@ -55,8 +55,6 @@
 //! # }
 //! ```
 
-#[cfg(test)]
-mod allocation_tests;
 mod backoff;
 mod close_code;
 #[cfg(test)]

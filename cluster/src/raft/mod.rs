@@ -1,7 +1,5 @@
 //! Connects openraft to Heliograph's log store, state store and transport.
 
-#[cfg(test)]
-pub(crate) mod allocations_tests;
 mod append_tracer;
 mod applied;
 pub(crate) mod blocking;

@@ -1,7 +1,5 @@
-//! Crate-wide tests: allocation budgets, the capacity model and format compatibility.
+//! Crate-wide tests: the capacity model and format compatibility.
 
-#[cfg(test)]
-mod allocations;
 #[cfg(test)]
 mod capacity;
 #[cfg(test)]

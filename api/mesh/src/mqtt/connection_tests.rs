@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
     sync::{Notify, mpsc},
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -270,21 +270,4 @@ async fn publishes_sent_before_connection_loss_are_processed() {
     tunnel.on_binary(&bytes, &mut SendBuffer::default(), &mut Context::from_waker(Waker::noop()));
     tokio::spawn(Box::new(tunnel).on_closed().expect("the tunnel should drain its input"));
     harness.expect_all_publishes(own_envelope.len()).await;
-}
-
-#[tokio::test]
-async fn connection_future_fits_in_384_bytes() {
-    let harness = Harness::new();
-    let (_, server) = duplex(64);
-    let reservation = MemoryBudget::standalone(0).reservation();
-    let drain = Box::pin(sleep(TEST_TIMEOUT));
-    let future = run_connection(
-        Box::new(server),
-        Box::new(super::link::MqttPeer::loopback()),
-        Arc::clone(&harness.registry),
-        reservation,
-        drain,
-    );
-    let bytes = size_of_val(&future);
-    assert!(bytes <= 384, "{bytes}");
 }

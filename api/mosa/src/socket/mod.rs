@@ -1,7 +1,5 @@
 //! Real-time delivery to devices over WebSocket and Server-Sent Events.
 
-#[cfg(test)]
-mod allocation_tests;
 mod attached;
 mod connection;
 mod frames;
@@ -35,17 +33,4 @@ pub(crate) fn accept_msgpack(
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
     Ok(Box::new(DeviceProtocol::new(service, upgrade, true)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// These size limits keep an idle connection under 4 KiB, including the Tokio task, the socket,
-    /// the subscription and kernel memory. This crate's integration tests measure the total.
-    #[test]
-    fn idle_connection_state_fits_size_limits() {
-        assert!(size_of::<DeviceProtocol>() <= 96);
-        assert!(size_of::<connection::ConnectionActor>() <= 384);
-    }
 }

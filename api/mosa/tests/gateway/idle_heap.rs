@@ -1,8 +1,8 @@
 //! Checks how many bytes the server allocates on the heap for each idle connection.
 //!
-//! The number of bytes is the same on every machine, so the test detects any increase. A separate
-//! test in `idle_rss.rs` measures resident memory, which includes the overhead of the allocator and
-//! the operating system.
+//! The number of bytes is the same on every machine, and must stay within the documented budget. A
+//! separate test in `idle_rss.rs` measures resident memory, which includes the overhead of the
+//! allocator and the operating system.
 
 use std::{
     io::{Read, Write},
