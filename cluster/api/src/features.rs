@@ -3,29 +3,9 @@
 //! Each [`Feature`] is a bit that nodes announce in their handshake. A feature can be enabled only
 //! after every member announces it, and it then stays enabled permanently.
 
-/// A format or behavior that nodes of an earlier release do not support. Bits are never reused.
+/// A format or behavior that nodes of release 0.2.0 do not support. Bits are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// Heartbeats include the sender's applied index in the metadata group.
-    HeartbeatMetadataIndex,
-    /// Heartbeats report whether the sender is low on disk space.
-    HeartbeatDiskSpace,
-    /// The Raft log can contain commands that change entities (named sets of rows with application
-    /// state).
-    Entities,
-    /// Nodes store large data (blobs) in chunks outside the Raft log. The log records only
-    /// references to that data.
-    Blobs,
-    /// Messages can carry frontend metadata in addition to their content.
-    MessageMetadata,
-    /// A device that registered without a signature may register again without a signature. This is
-    /// allowed only until the device uses an API key for the first time.
-    ReregisterUntilFirstUse,
-    /// Devices can filter senders, each sender is limited to a share of a mailbox, and senders can
-    /// cancel messages.
-    SenderControls,
-    /// Operators can change client limits at run time, including for individual devices.
-    RuntimeSettings,
     /// One transaction can append several entries to the feed (the ordered event log) of a
     /// secondary index.
     MultipleFeedEntries,
@@ -56,14 +36,6 @@ impl Feature {
     /// Returns the feature's bit in a feature mask.
     pub const fn bit(self) -> u64 {
         match self {
-            Self::HeartbeatMetadataIndex => 1,
-            Self::HeartbeatDiskSpace => 2,
-            Self::Entities => 4,
-            Self::Blobs => 8,
-            Self::MessageMetadata => 16,
-            Self::ReregisterUntilFirstUse => 32,
-            Self::SenderControls => 64,
-            Self::RuntimeSettings => 1024,
             Self::MultipleFeedEntries => 2048,
             Self::OwnerChangeReset => 4096,
             Self::UnregisteredFileQuota => 8192,
@@ -77,17 +49,16 @@ impl Feature {
     }
 }
 
+/// The bits of the features that release 0.2.0 had.
+///
+/// This release always uses those formats and never checks these bits. It still announces and
+/// enables them, because nodes that run 0.2.0 check them.
+pub const BASELINE_FEATURES: u64 = 0x47f;
+
 /// The mask of all features that this release supports and announces to its peers.
-pub const SUPPORTED_FEATURES: u64 = Feature::HeartbeatMetadataIndex.bit()
-    | Feature::HeartbeatDiskSpace.bit()
+pub const SUPPORTED_FEATURES: u64 = BASELINE_FEATURES
     | Feature::ClockJumps.bit()
-    | Feature::Entities.bit()
-    | Feature::Blobs.bit()
     | Feature::LostBlobs.bit()
-    | Feature::MessageMetadata.bit()
-    | Feature::ReregisterUntilFirstUse.bit()
-    | Feature::SenderControls.bit()
-    | Feature::RuntimeSettings.bit()
     | Feature::MultipleFeedEntries.bit()
     | Feature::OwnerChangeReset.bit()
     | Feature::RetainedMessages.bit()

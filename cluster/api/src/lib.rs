@@ -46,7 +46,7 @@ mod traces;
 
 pub use futures_util::future::BoxFuture;
 
-pub use features::{Feature, SUPPORTED_FEATURES};
+pub use features::{BASELINE_FEATURES, Feature, SUPPORTED_FEATURES};
 
 pub use client_policy::ClientPolicy;
 pub use cluster::Cluster;

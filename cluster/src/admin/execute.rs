@@ -15,8 +15,7 @@ use super::{
 use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
     metadata::{
-        MetadataCommand, MetadataOutcome, features::Feature, member::MemberState, settings,
-        topology::Topology,
+        MetadataCommand, MetadataOutcome, member::MemberState, settings, topology::Topology,
     },
     process::Process,
 };
@@ -57,9 +56,6 @@ pub(super) async fn execute_command(
     }
     if let AdminCommand::SetQuota { quota, .. } = &command {
         settings::validate_quota(quota).map_err(AdminError::Setting)?;
-        if !topology.has_feature(Feature::RuntimeSettings) {
-            return Err(AdminError::SettingUnsupported);
-        }
     }
     let mut inputs = CommandInputs::default();
     let is_leaving = |node| {

@@ -14,8 +14,7 @@ pub(super) fn pending_upgrade(
     observations: &BTreeMap<NodeId, NodeObservation>,
 ) -> Option<UpgradeStatus> {
     let (supported, upgrade) = compare_versions(topology, observations);
-    (supported & !topology.features != 0 && !features::is_bootstrapping(topology))
-        .then_some(upgrade)
+    (supported & !topology.features != 0).then_some(upgrade)
 }
 
 /// Returns the features to activate when the upgrade is finished. Fails if a member runs an older

@@ -31,7 +31,7 @@ use super::{
 use crate::{
     machine::blobs::commit_deadline_ms,
     membership::Membership,
-    metadata::{features::Feature, group_ids::group_of},
+    metadata::group_ids::group_of,
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob, chunk_count},
     raft::spawn_blocking,
 };
@@ -94,12 +94,9 @@ impl ClusterBlobs {
         }
     }
 
-    /// Returns the shard that stores the blobs of `owner`. Fails until `Feature::Blobs` is enabled
-    /// in the cluster.
+    /// Returns the shard that stores the blobs of `owner`.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
-        let topology =
-            self.membership.topology().filter(|topology| topology.has_feature(Feature::Blobs));
-        let topology = topology.ok_or(BlobError::Unavailable)?;
+        let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
         Ok(topology.shard_of(topology.key_hasher().slot(&owner.key)))
     }
 

@@ -167,7 +167,8 @@ impl Bootstrap {
         if metadata.current_leadership().role != Role::Leader {
             return;
         }
-        let command = MetadataCommand::Bootstrap(Box::new(self.initial_topology()));
+        let Some(features) = self.common_features() else { return };
+        let command = MetadataCommand::Bootstrap(Box::new(self.initial_topology(features)));
         match metadata.propose(command.encode()).await {
             Ok(EntryResponse::Meta(MetadataOutcome::Done)) => {
                 tracing::info!("cluster bootstrapped")
@@ -177,7 +178,20 @@ impl Bootstrap {
         }
     }
 
-    fn initial_topology(&self) -> Topology {
+    /// Returns the features that all initial members support, or `None` while a member is not
+    /// connected.
+    ///
+    /// They are part of the first topology, so that no node serves clients without them.
+    fn common_features(&self) -> Option<u64> {
+        let config = &self.process.config;
+        let mut peers =
+            config.members.iter().filter(|member| member.id != self.membership.local_id());
+        peers.try_fold(config.features, |common, peer| {
+            Some(common & self.membership.network.peer_info(peer.id)?.capabilities.features)
+        })
+    }
+
+    fn initial_topology(&self, features: u64) -> Topology {
         let config = &self.process.config;
         let zoned = config.members.iter().map(|member| (member.id, member.zone.clone()));
         let mut zoned: Vec<(NodeId, String)> = zoned.collect();
@@ -197,7 +211,7 @@ impl Bootstrap {
             metadata: Placement::initial(&nodes),
             shards: shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
             settings,
-            features: 0,
+            features,
         }
     }
 

@@ -13,7 +13,6 @@ use crate::{
         Membership,
         failure_detector::{CHECK_INTERVAL, LivenessChanges},
     },
-    metadata::features::Feature,
     metrics,
     process::Process,
     raft::{Role, node_of},
@@ -70,10 +69,7 @@ impl Heartbeats {
         let holds_no_lease = self.replicas.all_groups().iter().all(|group| !group.is_leader());
         // A node that lists itself as failed in its heartbeat is treated as dead by its peers. Low
         // disk space does not justify that, so report it in the heartbeat's status field instead.
-        // If the peers do not support that status, list this node as failed anyway.
-        let is_degraded = !is_disk_operational
-            || (self.health.disk.is_low_on_space() && !self.reports_low_space());
-        if is_degraded && holds_no_lease {
+        if !is_disk_operational && holds_no_lease {
             suspects.insert(self.membership.local_id());
         }
         let heartbeat = Heartbeat {
@@ -81,13 +77,7 @@ impl Heartbeats {
             led_shards,
             suspects,
             info: self.heartbeat_info(),
-            metadata_version: match self
-                .membership
-                .is_feature_enabled(Feature::HeartbeatMetadataIndex)
-            {
-                true => self.membership.topology().map_or(0, |topology| topology.version),
-                false => 0,
-            },
+            metadata_version: self.membership.topology().map_or(0, |topology| topology.version),
         };
         let heartbeat = node_wire::encode(&heartbeat);
         for (peer, _) in self.membership.peers() {
@@ -109,7 +99,7 @@ impl Heartbeats {
     fn heartbeat_info(&self) -> HeartbeatInfo {
         let status = match self.readiness.not_ready_reason() {
             _ if self.membership.is_draining() => PeerStatus::Draining,
-            _ if self.reports_low_space() => PeerStatus::LowSpace,
+            _ if self.health.disk.is_low_on_space() => PeerStatus::LowSpace,
             None => PeerStatus::Ready,
             Some(_) => PeerStatus::NotReady,
         };
@@ -119,13 +109,6 @@ impl Heartbeats {
             status,
             client_url: self.process.config.client_url.clone(),
         }
-    }
-
-    /// Returns `true` if this node should report low disk space in its heartbeats. That requires
-    /// the disk to be low on space, and all peers to understand the `LowSpace` status.
-    fn reports_low_space(&self) -> bool {
-        self.health.disk.is_low_on_space()
-            && self.membership.is_feature_enabled(Feature::HeartbeatDiskSpace)
     }
 
     /// Periodically checks for silent peers and handles the resulting liveness changes.

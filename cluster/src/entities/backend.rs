@@ -1,7 +1,7 @@
 //! Implements [`heliograph_cluster_api::entities`] by sending each request to the leader of the
 //! entity's shard.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use heliograph_cluster_api::{
     Env, RelayError,
@@ -11,7 +11,7 @@ use heliograph_cluster_api::{
     },
 };
 use heliograph_transport::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{
     routing::{locate, route_proposal},
@@ -20,7 +20,6 @@ use super::{
 use crate::{
     Topology,
     machine::{EntityCommand, EntityOutcome, Outcome},
-    metadata::features::Feature,
     metrics,
     model::ShardId,
     relay::{
@@ -36,30 +35,9 @@ pub(crate) struct ClusterEntityBackend {
     pub(crate) watches: Arc<WatchClient>,
 }
 
-/// Maximum time that an entity request waits for the cluster to enable the `Entities` feature. A
-/// new cluster enables the feature shortly after it is formed.
-const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-
 impl ClusterEntityBackend {
-    /// Waits until the `Entities` feature is enabled, then returns the cluster's topology (its
-    /// nodes, shards and settings).
-    async fn wait_for_topology(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
-        if let Ok(topology) = self.topology() {
-            return Ok(topology);
-        }
-        let wait_deadline = deadline.min(Instant::now() + FEATURE_WAIT_TIMEOUT);
-        let ready =
-            self.router.wait_for_topology(|topology| topology.has_feature(Feature::Entities));
-        timeout_at(wait_deadline, ready).await.ok().flatten().ok_or(EntityError::Unavailable)
-    }
-
-    /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` as
-    /// long as some node may be unable to read entity commands from the Raft log.
     fn topology(&self) -> Result<Arc<Topology>, EntityError> {
-        let topology = self.router.topology().ok();
-        topology
-            .filter(|topology| topology.has_feature(Feature::Entities))
-            .ok_or(EntityError::Unavailable)
+        self.router.topology().map_err(|_| EntityError::Unavailable)
     }
 
     async fn call(
@@ -85,7 +63,7 @@ impl EntityBackend for ClusterEntityBackend {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
         Box::pin(async move {
-            let topology = self.wait_for_topology(deadline).await?;
+            let topology = self.topology()?;
             let entity = locate(entity, &topology);
             let shard = topology.shard_of(entity.slot);
             let request = RelayRequest::ReadEntity { entity, ranges, lock_for };
@@ -103,7 +81,7 @@ impl EntityBackend for ClusterEntityBackend {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         Box::pin(async move {
-            let topology = self.wait_for_topology(deadline).await?;
+            let topology = self.topology()?;
             let (shard, change) = route_proposal(entity, proposal, &topology)?;
             let command = Box::new(EntityCommand::Change(change));
             let request = RelayRequest::Entities { shard, command };

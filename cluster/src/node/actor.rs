@@ -508,9 +508,7 @@ impl NodeState {
 async fn spawn_children(node: &Components, parent: ActorCell) -> Result<(), SpawnErr> {
     let Components { process, membership, replicas, health, metadata, fail_safe, .. } = node;
     let Components { heartbeats, elections, voter_check, .. } = node;
-    let state = HeartbeatState::new(
-        process, membership, replicas, health, heartbeats, elections, fail_safe,
-    );
+    let state = HeartbeatState::new(membership, replicas, health, heartbeats, elections, fail_safe);
     Actor::spawn_linked(None, HeartbeatActor, state, parent.clone()).await?;
     let state = CheckpointerState::new(process, replicas, health);
     Actor::spawn_linked(None, CheckpointerActor, state, parent.clone()).await?;
@@ -518,7 +516,7 @@ async fn spawn_children(node: &Components, parent: ActorCell) -> Result<(), Spaw
     Actor::spawn_linked(None, ControllerActor, state, parent.clone()).await?;
     let state = KeyRotationState::new(process, membership, replicas);
     Actor::spawn_linked(None, KeyRotationActor, state, parent.clone()).await?;
-    let executor = StepExecutor::new(membership, metadata, voter_check, &node.blob_server);
+    let executor = StepExecutor::new(metadata, voter_check, &node.blob_server);
     let state = ReconcilerState::new(membership, replicas, &node.reverted, metadata, &executor);
     Actor::spawn_linked(None, ReconcilerActor, state, parent.clone()).await?;
     let state = ScrubberState::new(process, replicas, health, &node.local_blobs, fail_safe);

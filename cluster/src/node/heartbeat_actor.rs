@@ -11,9 +11,6 @@ use crate::{
     coordination::{disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats},
     health::NodeHealth,
     membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
-    metadata::{MetadataCommand, features, group_ids::METADATA_GROUP},
-    process::Process,
-    raft::Role,
     replicas::Replicas,
 };
 
@@ -34,7 +31,6 @@ pub(crate) enum HeartbeatMessage {
 pub(crate) struct HeartbeatActor;
 
 pub(crate) struct HeartbeatState {
-    process: Arc<Process>,
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
@@ -52,7 +48,6 @@ pub(crate) struct HeartbeatState {
 
 impl HeartbeatState {
     pub(crate) fn new(
-        process: &Arc<Process>,
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
         health: &Arc<NodeHealth>,
@@ -61,7 +56,6 @@ impl HeartbeatState {
         fail_safe: &Arc<FailSafe>,
     ) -> Self {
         Self {
-            process: Arc::clone(process),
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
@@ -88,37 +82,6 @@ impl HeartbeatState {
             }
         }
         self.leaderless = leaderless.iter().map(|group| group.id).collect();
-    }
-
-    /// Enables the optional features of a newly created cluster, limited to those that all members
-    /// support. Does nothing unless this node leads the metadata group.
-    async fn enable_initial_features(&self) {
-        let (Some(metadata), Some(topology)) =
-            (self.replicas.group(METADATA_GROUP), self.membership.topology())
-        else {
-            return;
-        };
-        if metadata.current_leadership().role != Role::Leader {
-            return;
-        }
-        let local = self.process.config.features;
-        let features = local
-            & features::auto_enabled(&topology, |node| match node == self.membership.local_id() {
-                true => local,
-                false => self
-                    .membership
-                    .network
-                    .peer_info(node)
-                    .map_or(0, |info| info.capabilities.features),
-            });
-        if features == 0 {
-            return;
-        }
-        tracing::info!(features, "enabling features supported by all members");
-        let command = MetadataCommand::ActivateFeatures { features };
-        if let Err(error) = metadata.propose(command.encode()).await {
-            tracing::warn!(%error, "failed to enable features, retrying");
-        }
     }
 }
 
@@ -163,7 +126,6 @@ impl Actor for HeartbeatActor {
         if state.ticks.is_multiple_of(LEADER_BALANCE_TICKS) {
             state.elections.balance_leaders().await;
         }
-        state.enable_initial_features().await;
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Converts a frontend's message to a shard command, and the shard's response to a result.
 
-use heliograph_cluster_api::{Accepted, Feature, NewMessage, Receipt, RelayError};
+use heliograph_cluster_api::{Accepted, NewMessage, Receipt, RelayError};
 
 use super::{fingerprint::Fingerprints, wire::RelayResponse};
 use crate::{
@@ -10,8 +10,7 @@ use crate::{
 };
 
 /// Builds the command that stores a message in its mailbox. The command's `order` field is left at
-/// its default. `origin` describes the kind of sender, and is included only if all nodes support
-/// the feature `SenderControls`.
+/// its default. `origin` describes the kind of sender.
 pub(crate) fn build_enqueue(
     message: NewMessage,
     origin: MessageOrigin,
@@ -32,11 +31,7 @@ pub(crate) fn build_enqueue(
         content: message.content,
         order: SendOrder::default(),
         blob: None,
-        origin: if topology.has_feature(Feature::SenderControls) {
-            origin
-        } else {
-            MessageOrigin::Unspecified
-        },
+        origin,
     }
 }
 
@@ -47,8 +42,7 @@ fn build_receipt(
     (mailbox, fingerprint): (MailboxKey, u128),
     topology: &Topology,
 ) -> Option<Box<machine::ReceiptCommand>> {
-    let Receipt { acknowledged, expired } =
-        message.receipt.as_deref().filter(|_| topology.has_feature(Feature::SenderControls))?;
+    let Receipt { acknowledged, expired } = message.receipt.as_deref()?;
     let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
     let notification = NewMessage {
         sender: message.recipient.clone(),

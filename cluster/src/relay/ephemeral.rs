@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, Feature, RelayError};
+use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::Instant};
@@ -150,10 +150,7 @@ impl EphemeralRouter {
         (mailbox, sender): (MailboxKey, u64),
         deadline: Instant,
     ) -> Result<RecipientLocation, RelayError> {
-        let request = match self.router.topology()?.has_feature(Feature::SenderControls) {
-            true => RelayRequest::LocateFor { mailbox, sender },
-            false => RelayRequest::Locate { mailbox },
-        };
+        let request = RelayRequest::LocateFor { mailbox, sender };
         match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Nodes(nodes) => {
                 Ok(RecipientLocation { nodes, is_presence_visible: true })

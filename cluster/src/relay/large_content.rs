@@ -17,9 +17,7 @@ use super::{
 };
 use crate::{
     blobs::{BlobReadError, ClusterBlobs},
-    health::NodeHealth,
     machine::{Enqueue, MessageOrigin, Outcome},
-    metadata::features::Feature,
     model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, ShardId},
 };
 
@@ -27,16 +25,11 @@ use crate::{
 pub(crate) struct LargeContent {
     router: Arc<ShardRouter>,
     blobs: Arc<ClusterBlobs>,
-    health: Arc<NodeHealth>,
 }
 
 impl LargeContent {
-    pub(crate) fn new(
-        router: &Arc<ShardRouter>,
-        blobs: &Arc<ClusterBlobs>,
-        health: &Arc<NodeHealth>,
-    ) -> Self {
-        Self { router: Arc::clone(router), blobs: Arc::clone(blobs), health: Arc::clone(health) }
+    pub(crate) fn new(router: &Arc<ShardRouter>, blobs: &Arc<ClusterBlobs>) -> Self {
+        Self { router: Arc::clone(router), blobs: Arc::clone(blobs) }
     }
 
     /// Builds the command that stores a message. If the content is so large that it must be
@@ -52,12 +45,6 @@ impl LargeContent {
             return Err(RelayError::TooLarge);
         }
         let is_large = bytes > MAX_INLINE_CONTENT_BYTES;
-        if is_large && !topology.has_feature(Feature::Blobs) {
-            return Err(match self.health.is_catching_up() {
-                true => RelayError::Unavailable,
-                false => RelayError::TooLarge,
-            });
-        }
         let origin = if message.is_new_device {
             MessageOrigin::NewDevice
         } else {

@@ -83,6 +83,7 @@ pub(crate) enum RelayRequest {
         key_id: Option<u64>,
     },
     /// Finds the nodes that hold a device's connections. The response is [`RelayResponse::Nodes`].
+    /// Only release 0.2.0 sends this request, in the first second of a new cluster.
     Locate {
         /// Key of the device's mailbox.
         mailbox: MailboxKey,
@@ -472,8 +473,8 @@ pub(crate) struct KeyRecord {
     /// Keyed BLAKE3 hash of the API key.
     #[serde(with = "serde_bytes")]
     pub(crate) hash: [u8; 32],
-    /// The device's attributes that affect the messages it sends. `None` until the cluster enables
-    /// the feature `SenderControls`.
+    /// The device's attributes that affect the messages it sends. Release 0.2.0 omits them in the
+    /// first second of a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<SenderRecord>,
 }
@@ -789,7 +790,7 @@ pub(crate) mod tests {
         requests
     }
 
-    /// Returns samples of the request types that were added with the `SenderControls` feature.
+    /// Returns samples of the request types for contacts, message status and device administration.
     fn sender_feature_requests() -> Vec<RelayRequest> {
         vec![
             RelayRequest::Enqueue(Enqueue { origin: MessageOrigin::NewDevice, ..enqueue() }),

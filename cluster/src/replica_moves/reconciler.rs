@@ -18,8 +18,7 @@ use crate::{
     coordination::metadata_client::{MetadataClient, ProposeResult},
     membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
-        group_placement::Placement,
+        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
     },
     raft::{RaftGroup, RevertedReplicas, Role, incarnation_of, node_of},
     replica_moves::membership_steps::{self, ObservedMembership, ReconcileStep},
@@ -194,7 +193,6 @@ impl ReconcilerState {
 
 /// Carries out one step of a membership change, after checking that it is safe.
 pub(crate) struct StepExecutor {
-    membership: Arc<Membership>,
     metadata: Arc<MetadataClient>,
     voter_check: Arc<VoterCheck>,
     blob_server: Arc<BlobServer>,
@@ -202,13 +200,11 @@ pub(crate) struct StepExecutor {
 
 impl StepExecutor {
     pub(crate) fn new(
-        membership: &Arc<Membership>,
         metadata: &Arc<MetadataClient>,
         voter_check: &Arc<VoterCheck>,
         blob_server: &Arc<BlobServer>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            membership: Arc::clone(membership),
             metadata: Arc::clone(metadata),
             voter_check: Arc::clone(voter_check),
             blob_server: Arc::clone(blob_server),
@@ -254,10 +250,8 @@ impl StepExecutor {
                 ChangeMembers::ReplaceAllVoters(ids)
             }
         };
-        let must_check_blobs =
-            group.id != METADATA_GROUP && self.membership.is_feature_enabled(Feature::Blobs);
         let _blob_guard = match &change {
-            ChangeMembers::ReplaceAllVoters(voters) if must_check_blobs => {
+            ChangeMembers::ReplaceAllVoters(voters) if group.id != METADATA_GROUP => {
                 let Some(guard) = self.blob_server.prepare_voter_change(group, voters).await else {
                     tracing::debug!(
                         group = group.id.0,

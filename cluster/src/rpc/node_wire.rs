@@ -93,8 +93,7 @@ pub(crate) struct Heartbeat {
     pub(crate) info: HeartbeatInfo,
     /// The version of the cluster metadata that the sender has applied.
     ///
-    /// Until `Feature::HeartbeatMetadataIndex` is enabled, the value is 0 and is left out of the
-    /// encoded heartbeat. The previous release cannot decode this field.
+    /// It is 0, and left out of the encoded heartbeat, while the sender has no metadata.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) metadata_version: u64,
 }
@@ -125,9 +124,6 @@ pub(crate) enum PeerStatus {
     /// The node is draining. It must not lead, and clients should connect to other nodes.
     Draining,
     /// The node is low on disk space. It serves clients but must not lead.
-    ///
-    /// This status is sent only after `Feature::HeartbeatDiskSpace` is enabled, because the
-    /// previous release cannot decode it.
     #[serde(rename = "Short")]
     LowSpace,
 }

@@ -14,7 +14,7 @@ use crate::{
     health::NodeHealth,
     machine::{ClockCommand, ClockReadings, LARGE_JUMP_THRESHOLD_MS, ShardClock},
     membership::Membership,
-    metadata::features::{self, Feature},
+    metadata::features::Feature,
     process::Process,
     raft::{RaftGroup, Role},
 };
@@ -181,9 +181,10 @@ impl ShardTime {
     /// before `wall_ms`, idle time explains the difference, and advancing the clock deletes
     /// nothing.
     fn may_have_idled_until(&self, wall_ms: u64) -> bool {
-        let is_upgrading = self.membership.topology().is_some_and(|topology| {
-            !features::is_bootstrapping(&topology) && !topology.has_feature(Feature::ClockJumps)
-        });
+        let is_upgrading = self
+            .membership
+            .topology()
+            .is_some_and(|topology| !topology.has_feature(Feature::ClockJumps));
         let is_after_gap = |due: Option<u64>| due.is_none_or(|due_ms| due_ms > wall_ms);
         is_upgrading && self.group.state.next_expiry().is_ok_and(is_after_gap)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    FetchOptions, NewMessage, RelayError,
+    FetchOptions, NewMessage, RelayError, SUPPORTED_FEATURES,
     admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth},
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
@@ -31,10 +31,26 @@ fn large_message(from: &Device, to: &Device, id: &str, bytes: usize) -> NewMessa
 }
 
 async fn start_cluster(seed: u64) -> (Cluster, Device, Device) {
-    let cluster = Cluster::start_with_all_features(seed).await;
+    let cluster = Cluster::start(seed).await;
     let alice = Device::register(&cluster, 0, "alice").await;
     let bob = Device::register(&cluster, 0, "bob").await;
     (cluster, alice, bob)
+}
+
+#[test]
+fn sim_new_cluster_accepts_large_message_as_soon_as_it_is_ready() {
+    for seed in 0..4 {
+        simulate(seed, |seed| async move {
+            let cluster = Cluster::start(seed).await;
+            let features: Vec<_> =
+                (0..NODES).map(|index| cluster.node(index).topology().unwrap().features).collect();
+            let alice = Device::register(&cluster, 0, "alice").await;
+            let message = large_message(&alice, &alice, "1", 100_000);
+            let sent = cluster.node(0).relay().send(message, deadline()).await;
+            assert_eq!(sent.map(|accepted| accepted.seq), Ok(1), "seed {seed}");
+            assert_eq!(features, [SUPPORTED_FEATURES; NODES], "seed {seed}");
+        });
+    }
 }
 
 #[test]

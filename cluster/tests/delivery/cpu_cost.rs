@@ -27,7 +27,7 @@ fn manual_cpu_cost_of_entity_changes_and_messages() {
     const CONCURRENCY: usize = 1_000;
     const ROUNDS: usize = 10;
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let mut devices = Vec::new();
         for number in 0..CONCURRENCY {

@@ -17,7 +17,7 @@ use crate::{
 #[test]
 fn sim_device_listing_returns_every_device_once() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let mut devices = BTreeSet::new();
         for number in 0..40 {
             let name = format!("device-{number}");
@@ -54,7 +54,7 @@ fn sim_device_listing_returns_every_device_once() {
 #[test]
 fn sim_ban_revokes_keys_and_purges_sent_messages() {
     simulate(2, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let mallory = Device::register(&cluster, 0, "mallory").await;
         let alice = Device::register(&cluster, 0, "alice").await;
         for node in 0..NODES {

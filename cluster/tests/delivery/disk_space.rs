@@ -80,7 +80,7 @@ fn terms(cluster: &Cluster) -> Vec<u64> {
 #[test]
 fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
     simulate(51, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let led = || cluster.count_led_by(NodeId(2));
@@ -108,7 +108,7 @@ fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
 #[test]
 fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
     simulate(52, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         alice.send(&cluster, 0, &bob, "m0").await.unwrap();
@@ -141,7 +141,7 @@ fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
 #[test]
 fn sim_low_disk_space_rejects_large_messages_first() {
     simulate(53, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let send = async |id: &str| {
@@ -171,7 +171,7 @@ fn sim_low_disk_space_rejects_large_messages_first() {
 fn sim_files_of_new_devices_are_limited_to_five_percent() {
     simulate(54, |seed| async move {
         const FILE_BYTES: u64 = 1 << 20;
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
         for space in &cluster.disk_space {
             space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);

@@ -146,7 +146,10 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
             assert_eq!(cluster.relay(node).redeem_ticket(&hint.ticket), rejected);
         }
         let relay = cluster.relay(target);
-        assert_eq!(relay.redeem_ticket(&hint.ticket), Ok(principal.clone()));
+        // A ticket carries neither the registration time nor the accept policy.
+        let bearer =
+            Principal { registered_ms: 0, auto_approves_contacts: true, ..principal.clone() };
+        assert_eq!(relay.redeem_ticket(&hint.ticket), Ok(bearer));
         assert_eq!(relay.verify_principal(&principal, deadline()).await, Ok(()));
         assert_eq!(
             relay.redeem_ticket(&hint.ticket),

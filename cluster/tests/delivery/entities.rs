@@ -84,7 +84,7 @@ async fn read_numbers(entities: &Entities, list: &EntityId) -> Vec<i64> {
 fn sim_entity_change_latency_is_within_twice_message_latency() {
     const ROUNDS: u32 = 60;
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let (mut messages, mut changes) = (Duration::ZERO, Duration::ZERO);
         for number in 0..ROUNDS {
@@ -114,7 +114,7 @@ fn sim_entity_change_latency_is_within_twice_message_latency() {
 fn sim_concurrent_writers_to_one_entity_are_serialized() {
     const WRITERS: usize = 40;
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let runs = Cell::new(0_usize);
         let writers = (0..WRITERS).map(|number| {
             let entities = cluster.node(number % NODES).entities();
@@ -147,7 +147,7 @@ fn sim_concurrent_writers_to_one_entity_are_serialized() {
 #[test]
 fn sim_concurrent_counter_increments_respect_bounds() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let adds = (0..40).map(|number| {
             let entities = cluster.node(number % NODES).entities();
             async move {
@@ -170,7 +170,7 @@ fn sim_concurrent_counter_increments_respect_bounds() {
 #[test]
 fn sim_failing_message_does_not_block_other_entities() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let entities = cluster.node(0).entities();
         let (blocked, free) = (list("blocked"), list("free"));
         let post = |rows: &mut Transaction<'_>| {
@@ -218,7 +218,7 @@ async fn wait_for_dead_letters(admin: &dyn ClusterAdmin) -> PendingIssues {
 #[test]
 fn sim_operator_lists_retries_and_drops_dead_letters() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let (entities, admin) = (cluster.node(0).entities(), cluster.node(1).admin());
         assert_eq!(admin.pending_issues(deadline()).await.unwrap(), PendingIssues::default());
         let post = |rows: &mut Transaction<'_>| {
@@ -270,7 +270,7 @@ fn sim_operator_lists_retries_and_drops_dead_letters() {
 #[test]
 fn sim_watch_fires_on_each_change_and_on_failover() {
     simulate(1, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let watched = list("watched");
         let leader = cluster.wait_for_leader(&DeviceId::new("watched").unwrap()).await;
         let node = (leader + 1) % NODES;
@@ -356,7 +356,7 @@ fn use_new_card(limit: Option<i64>) -> impl Fn(&mut Transaction<'_>) -> Result<i
 #[test]
 fn sim_new_row_field_is_writable_only_after_upgrade_finishes() {
     simulate(1, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let change =
             async |cluster: &Cluster, node: usize, txn: &dyn Fn(&mut Transaction<'_>) -> _| {
                 let entities = cluster.node(node).entities();
@@ -442,7 +442,7 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
 #[test]
 fn sim_out_of_sync_shards_start_new_outbox_epoch() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let shard = |name: &str| cluster.shard_of(&DeviceId::new(name).unwrap());
         let handle = async |name: &str| {
             let leader = cluster.wait_for_leader(&DeviceId::new(name).unwrap()).await;

@@ -3,13 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    AckItem, ApiKey, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome, Push, PushSink,
-    Registration, RegistrationProof, RelayError, RelayHealth, RevokeScope, model::Priority,
+    AckItem, ApiKey, CloseReason, ContactState, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
+    Push, PushSink, Registration, RegistrationProof, RelayError, RelayHealth, RevokeScope,
+    model::Priority,
 };
 use heliograph_testkit::{eventually, secs};
 use tokio::time::Instant;
 
 use crate::{
+    senders::set_contact,
     simulate,
     support::{
         cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
@@ -366,6 +368,9 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
         let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
+        // Only approved senders learn that Bob is offline.
+        let approve = set_contact(&alice, Some(ContactState::Approved));
+        bob.change_contacts(&cluster, 0, approve).await;
         let frame = |number: u8| EphemeralFrame {
             sender: alice.id.clone(),
             recipient: bob.id.clone(),

@@ -38,7 +38,7 @@ async fn register_linked_pairs(cluster: &Cluster) -> Vec<Device> {
 #[test]
 fn sim_linked_device_gets_each_copy_once_despite_leader_crash() {
     simulate(1, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let phones = register_linked_pairs(&cluster).await;
         let links = cluster.relay(2).links(&phones[0].id, deadline()).await.unwrap();
@@ -79,7 +79,7 @@ fn sim_large_copy_arrives_intact_and_its_blob_is_deleted() {
     /// as a blob.
     const BYTES: usize = 500_000;
     simulate(2, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let phones = register_linked_pairs(&cluster).await;
         let leader = cluster.wait_for_leader(&phones[1].id).await;

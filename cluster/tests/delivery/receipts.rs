@@ -50,7 +50,7 @@ fn receipt_from(sender: &str, content: &str) -> (String, String) {
 #[test]
 fn sim_sender_gets_receipts_for_ack_and_expiry() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         // Use 12 recipients, so that their mailboxes are on different shards. At least one is on
         // the same shard as Alice's mailbox.
@@ -81,7 +81,7 @@ fn sim_sender_gets_receipts_for_ack_and_expiry() {
 #[test]
 fn sim_receipt_arrives_once_despite_leader_crash() {
     simulate(2, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         alice.send_with_receipt(&cluster, &bob, "m1", None).await;

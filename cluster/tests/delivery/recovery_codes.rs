@@ -15,7 +15,7 @@ use crate::{
 #[test]
 fn sim_recovery_revokes_old_keys_on_every_node() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let old = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let mut connections = Vec::new();

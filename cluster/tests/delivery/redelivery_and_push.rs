@@ -18,7 +18,7 @@ use crate::{
 #[test]
 fn sim_rejected_pushes_are_redelivered_in_order() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let queue = Arc::new(PushQueue::with_backpressure(2));
@@ -67,7 +67,7 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
 #[test]
 fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
     simulate(2, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let enable_push = ContactChange::SetPushEnabled(true);

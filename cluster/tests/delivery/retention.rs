@@ -68,7 +68,7 @@ fn sim_retained_messages_survive_leader_crash_and_full_restart() {
     // leader of his shard, and connections to the followers.
     for node in 0..NODES {
         simulate(1, async |seed| {
-            let mut cluster = Cluster::start_with_all_features(seed).await;
+            let mut cluster = Cluster::start(seed).await;
             let (alice, bob, mut connection) = connect_with_backlog(&cluster, node).await;
             let leader = cluster.wait_for_leader(&bob.id).await;
             send_pong(&connection);
@@ -104,7 +104,7 @@ fn sim_retained_messages_survive_leader_crash_and_full_restart() {
 #[test]
 fn sim_retained_message_is_acknowledged_over_rest_or_its_connection() {
     simulate(2, async |seed| {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let (alice, bob, mut connection) = connect_with_backlog(&cluster, 1).await;
         alice.send(&cluster, 0, &bob, "m3").await.unwrap();
         connection.wait_for_messages(3).await;
@@ -120,7 +120,7 @@ fn sim_retained_message_is_acknowledged_over_rest_or_its_connection() {
 #[test]
 fn sim_pong_just_before_close_retains_for_configured_time() {
     simulate(3, async |seed| {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         cluster.node(0).admin().execute(set_retention(60), deadline()).await.unwrap();
         let (_, bob, connection) = connect_with_backlog(&cluster, 1).await;
         send_pong(&connection);
@@ -180,7 +180,7 @@ fn sim_early_pong_loses_nothing_before_upgrade_finishes() {
 #[test]
 fn sim_acknowledgement_and_pong_after_revocation_are_ignored() {
     simulate(5, async |seed| {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let (_, bob, connection) = connect_with_backlog(&cluster, 1).await;
         let principal = bob.authenticate(&cluster, 0).await.unwrap();
         cluster.relay(0).revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();

@@ -18,7 +18,12 @@ use crate::{
 };
 
 impl Device {
-    async fn change_contacts(&self, cluster: &Cluster, node: usize, change: ContactChange) {
+    pub(crate) async fn change_contacts(
+        &self,
+        cluster: &Cluster,
+        node: usize,
+        change: ContactChange,
+    ) {
         cluster.relay(node).update_contacts(&self.id, change, None, deadline()).await.unwrap();
     }
 
@@ -38,14 +43,14 @@ impl Device {
     }
 }
 
-fn set_contact(device: &Device, state: Option<ContactState>) -> ContactChange {
+pub(crate) fn set_contact(device: &Device, state: Option<ContactState>) -> ContactChange {
     ContactChange::Set(device.id.clone(), state)
 }
 
 #[test]
 fn sim_contact_policy_controls_accepted_senders() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let rejected = Err(RelayError::NotAccepted);
@@ -79,7 +84,7 @@ fn sim_contact_policy_controls_accepted_senders() {
 #[test]
 fn sim_recipients_become_known_contacts_and_can_reply() {
     simulate(2, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let mut others = Vec::new();
         for node in 0..NODES {
@@ -117,7 +122,7 @@ fn sim_recipients_become_known_contacts_and_can_reply() {
 #[test]
 fn sim_send_order_is_preserved_while_contacts_are_recorded() {
     simulate(3, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         alice.change_contacts(&cluster, 0, ContactChange::SetPolicy(AcceptPolicy::Contacted)).await;
@@ -139,7 +144,7 @@ fn sim_send_order_is_preserved_while_contacts_are_recorded() {
 #[test]
 fn sim_offline_status_is_hidden_from_unapproved_senders() {
     simulate(4, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let call = async |node: usize| {
@@ -178,7 +183,7 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
 #[test]
 fn sim_sender_can_query_status_and_cancel_messages() {
     simulate(5, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         for node in 0..NODES {
@@ -247,7 +252,7 @@ fn sim_sender_can_query_status_and_cancel_messages() {
 #[test]
 fn sim_sender_shares_leave_mailbox_quota_for_others() {
     simulate(6, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let mut accepted = 0;
         for sender_index in 0..6 {
@@ -286,7 +291,7 @@ fn sim_sender_shares_leave_mailbox_quota_for_others() {
 #[test]
 fn sim_id_collision_with_other_senders_does_not_suppress_message() {
     simulate(7, |seed| async move {
-        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let mut cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         for unapproved in 0..12 {
@@ -319,7 +324,7 @@ fn sim_id_collision_with_other_senders_does_not_suppress_message() {
 #[test]
 fn sim_one_sender_cannot_fill_unregistered_mailbox() {
     simulate(1, |seed| async move {
-        let cluster = Cluster::start_with_all_features(seed).await;
+        let cluster = Cluster::start(seed).await;
         let unapproved = Device::register(&cluster, 0, "stranger").await;
         let friend = Device::register(&cluster, 0, "friend").await;
         let bob = Device { id: DeviceId::new("bob").unwrap(), key: friend.key.clone() };

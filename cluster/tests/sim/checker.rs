@@ -28,9 +28,6 @@ pub(crate) struct MailboxHistory {
 #[derive(Debug, Default, Hash)]
 pub(crate) struct DeliveryChecker {
     mailboxes: BTreeMap<usize, MailboxHistory>,
-    /// Whether the relay may reject large messages with `TooLarge`. This is expected while some
-    /// nodes run the older release, which cannot store content outside the Raft log.
-    pub(crate) may_reject_large: bool,
 }
 
 impl DeliveryChecker {

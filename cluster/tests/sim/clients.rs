@@ -6,7 +6,7 @@ use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::{
     AckItem, DeliveryWindow, FetchOptions, NewMessage, Principal, Push, PushSink, Registration,
-    RegistrationProof, Relay, RelayError,
+    RegistrationProof, Relay,
     model::{DeviceId, Message, MessageId, Priority},
 };
 use rand::{Rng, rngs::SmallRng};
@@ -81,9 +81,6 @@ pub(crate) async fn run_sender(
             match relay.send(message, Instant::now() + ATTEMPT_TIMEOUT).await {
                 Ok(accepted) => {
                     checker.borrow_mut().record_accepted(mailbox, &id, (priority, accepted.seq));
-                    break;
-                }
-                Err(RelayError::TooLarge) if is_large(&id) && checker.borrow().may_reject_large => {
                     break;
                 }
                 Err(error) => assert!(error.is_retryable(), "{id}: {error}"),

@@ -37,8 +37,8 @@ async fn wait_for_first_entries(world: World) -> World {
     world
 }
 
-/// Sends a message, checks that its timestamp matches the wall clock, and returns the timestamp. If
-/// the cluster supports large messages, sends one whose content is stored outside the Raft log.
+/// Sends a message, checks that its timestamp matches the wall clock, and returns the timestamp. The
+/// content is so large that it is stored outside the Raft log.
 async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
     let message = NewMessage {
         sender: device(1),
@@ -48,7 +48,7 @@ async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
         message_id: MessageId::new(id).unwrap(),
         priority: Priority::Normal,
         ttl: Some(ttl),
-        content: vec![7; if world.features()[0] == 0 { 7 } else { 70_000 }].into(),
+        content: vec![7; 70_000].into(),
         metadata_bytes: 0,
         receipt: None,
     };

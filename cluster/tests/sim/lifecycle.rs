@@ -45,7 +45,6 @@ fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.wait_for_features().await;
             world.add_node().await;
             world.start_removal(0).await;
             eventually("five replicas have moved", secs(4), async || !world.has_replicas(0)).await;
@@ -241,7 +240,6 @@ fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            world.wait_for_features().await;
             let backup = world.back_up().await;
             world.check_balances().await;
             for index in 0..world.node_count() {
@@ -261,10 +259,6 @@ fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
         simulate(seed, |seed| async move {
             let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
             let lost = usize::try_from(seed).unwrap() % world.node_count();
-            // Wait until the cluster has enabled all optional features before killing a node. A
-            // feature is enabled only after every node has reported support for it, and a dead node
-            // cannot report.
-            world.wait_for_features().await;
             world.kill_permanently(lost);
             world.run_with_faults(Duration::from_secs(20)).await;
             world.heal_and_settle().await;

@@ -25,6 +25,7 @@ use std::{
 };
 
 use heliograph_cluster::{NodeFailure, SUPPORTED_FEATURES};
+use heliograph_cluster_api::{BASELINE_FEATURES, admin::AdminCommand};
 use seeds::seeds_or;
 use tracing_subscriber::{
     Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _,
@@ -268,7 +269,7 @@ fn sim_restarted_cluster_returns_no_permanent_errors() {
 }
 
 #[test]
-fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
+fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
     // The random seed selects which node runs the older software release. With three seeds, each of
     // the three nodes is selected once.
     for_each_seed(seeds_or(0..3), |seed| {
@@ -280,13 +281,16 @@ fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
             world.check().await;
             assert_eq!(
                 world.features(),
-                [0; 3],
-                "seed {seed}: features should stay disabled while a node runs the older release"
+                [BASELINE_FEATURES; 3],
+                "seed {seed}: new features should stay disabled while a node runs the older release"
             );
             world.crash(older);
             world.set_release(older, Release::Current);
             world.start_node(older).await;
             world.wait_until_ready().await;
+            let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+            let admin = world.running_node(older).admin();
+            admin.execute(AdminCommand::FinishUpgrade, deadline).await.unwrap();
             world.wait_for_features().await;
             // Downgrade one node to the previous release. The node must stop with an error, because
             // that release lacks features that the cluster has already enabled.
@@ -294,7 +298,8 @@ fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
             world.set_release(older, Release::Previous);
             world.start_node(older).await;
             let failure = world.wait_for_failure(older).await;
-            assert_eq!(failure, NodeFailure::FeaturesMissing { missing: SUPPORTED_FEATURES });
+            let missing = SUPPORTED_FEATURES & !BASELINE_FEATURES;
+            assert_eq!(failure, NodeFailure::FeaturesMissing { missing });
         });
     });
 }

@@ -24,7 +24,7 @@ use heliograph_cluster::{
     model::ShardId,
 };
 use heliograph_cluster_api::{
-    Clock, Entropy, Env, JoinToken, Principal,
+    BASELINE_FEATURES, Clock, Entropy, Env, JoinToken, Principal,
     entities::{EntityHandler, HandlerRegistry},
 };
 use heliograph_storage::{
@@ -32,7 +32,7 @@ use heliograph_storage::{
     MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
 use heliograph_testkit::eventually;
-use heliograph_transport::{Capabilities, NodeId, ProtocolRange, SimFabric};
+use heliograph_transport::{Capabilities, NodeId, SimFabric};
 use parking_lot::Mutex;
 use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
 use tokio::{
@@ -163,8 +163,8 @@ pub(crate) struct World {
     /// The registered device of each mailbox.
     principals: Vec<Principal>,
     boot_count: u64,
-    /// Indexes of the nodes that run the previous software release, which supports none of the
-    /// optional cluster features.
+    /// Indexes of the nodes that run the previous software release, which supports only
+    /// `BASELINE_FEATURES`.
     old_release_nodes: BTreeSet<usize>,
     /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
@@ -242,10 +242,6 @@ impl World {
             world.start_node(index).await;
         }
         world.wait_until_ready().await;
-        match world.old_release_nodes.is_empty() {
-            true => world.wait_for_features().await,
-            false => world.checker.borrow_mut().may_reject_large = true,
-        }
         for mailbox in 0..MAILBOXES {
             let relay = world.relays.borrow()[mailbox % node_count].clone();
             let principal = clients::register(relay.unwrap().as_ref(), mailbox).await;
@@ -326,10 +322,9 @@ impl World {
             blobs: blobs.clone(),
             keys,
         };
-        let mut announcement = Capabilities::new(self.boot_count, SUPPORTED_FEATURES);
-        if self.old_release_nodes.contains(&index) {
-            announcement = Capabilities { protocols: ProtocolRange::V1, ..Capabilities::new(0, 0) };
-        }
+        let is_old = self.old_release_nodes.contains(&index);
+        let features = if is_old { BASELINE_FEATURES } else { SUPPORTED_FEATURES };
+        let announcement = Capabilities::new(self.boot_count, features);
         config.features = announcement.features;
         config.entity_handlers =
             HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
@@ -469,26 +464,18 @@ impl World {
     /// of each shard hold identical data.
     pub(crate) async fn check(&mut self) {
         self.check_deliveries();
-        if self.supports_entities() {
-            let node = &self
-                .running
-                .iter()
-                .flatten()
-                .next()
-                .expect("at least one node should be running")
-                .node;
-            let transfers = self.transfers.borrow().clone();
-            bank::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT).await;
-        }
+        let node = &self
+            .running
+            .iter()
+            .flatten()
+            .next()
+            .expect("at least one node should be running")
+            .node;
+        let transfers = self.transfers.borrow().clone();
+        bank::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT).await;
         for shard in (0..SHARDS).map(ShardId) {
             self.check_replicas(shard).await;
         }
-    }
-
-    /// Returns `true` if all nodes support entities (named sets of rows that change in one
-    /// transaction). Nodes that run the previous release do not support them.
-    fn supports_entities(&self) -> bool {
-        self.old_release_nodes.is_empty()
     }
 
     fn check_deliveries(&self) {
@@ -501,7 +488,7 @@ impl World {
         );
         let large = checker.accepted_count(clients::is_large);
         assert!(
-            large > 0 || !self.old_release_nodes.is_empty(),
+            large > 0,
             "seed {}: at least one large message should have been accepted",
             self.seed
         );

@@ -7,7 +7,7 @@
 use std::{iter::once, sync::Arc};
 
 use heliograph_cluster_api::{
-    Cluster, DeviceAdmin, Feature,
+    Cluster, DeviceAdmin,
     entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError, time_until},
     model::DeviceId,
 };
@@ -219,9 +219,7 @@ impl ConfusableIds {
         device: &DeviceId,
         deadline: Instant,
     ) -> Result<Option<ConfusableCheck>, Problem> {
-        if !self.entities.has_feature(Feature::SenderControls)
-            || self.relay.device(device, deadline).await?.is_some()
-        {
+        if self.relay.device(device, deadline).await?.is_some() {
             return Ok(None);
         }
         // The index of look-alike ids does not contain devices that registered before the index was

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Feature, Relay,
+    ClientPolicy, Cluster, Relay,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
         Transaction, TxnError,
@@ -171,9 +171,7 @@ impl RegistrationLimiter {
             per_hour: client_addr.scale_limit(policy.registrations_per_hour),
             burst: client_addr.scale_limit(policy.registrations_burst),
         };
-        if !self.entities.has_feature(Feature::RuntimeSettings)
-            || self.relay.device(device, deadline).await?.is_some()
-        {
+        if self.relay.device(device, deadline).await?.is_some() {
             return Ok(());
         }
         self.record_registration(&self.registration_limit_entity(&client_addr)?, rate, deadline)

@@ -130,9 +130,6 @@ impl PushService {
             let detail = "must be an https:// URL on the public Internet";
             return Err(validation_problem(field_error("endpoint", "invalid", detail)));
         }
-        if !self.entities.has_feature(Feature::SenderControls) {
-            return Err(codes::UNAVAILABLE.into());
-        }
         let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.put("", &SubscriptionRow(subscription.clone()));
             Ok(())

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster, Env, Feature, NewMessage, QuotaCheck, Relay, RelayError,
+    Cluster, Env, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
     is_new_device,
@@ -283,8 +283,7 @@ impl FileStore {
         for _ in 0..MAX_FINISH_ATTEMPTS {
             let mut uploaded =
                 self.blobs.finish_upload(file, upload, incoming.bytes, self.deadline()).await?;
-            uploaded.from_new_device =
-                incoming.is_new_device && self.entities.has_feature(Feature::RuntimeSettings);
+            uploaded.from_new_device = incoming.is_new_device;
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
             match self.entities.transact(file, idempotency_key, self.deadline(), op).await {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
@@ -298,9 +297,6 @@ impl FileStore {
 
     /// Returns `true` if the device registered less than a day ago.
     async fn is_new_device(&self, device: &DeviceId) -> Result<bool, Problem> {
-        if !self.entities.has_feature(Feature::SenderControls) {
-            return Ok(false);
-        }
         let info = self.relay.device(device, self.deadline()).await?;
         let now_ms = self.env.clock.wall_ms();
         Ok(info.is_some_and(|info| is_new_device(info.registered_ms, now_ms)))

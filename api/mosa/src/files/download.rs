@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
-    Cluster, Feature, Principal,
+    Cluster, Principal,
     blobs::BlobError,
     entities::{Entities, EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
@@ -175,9 +175,6 @@ impl DownloadService {
         entity: &EntityId,
         device: &DeviceId,
     ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
-        if !self.entities.has_feature(Feature::SenderControls) {
-            return Ok(None);
-        }
         for link in self.links.mutual_links(device).await? {
             let find = |txn: &mut Transaction<'_>| find_downloadable(txn, &link.device);
             if let Some((file, _)) =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Env, Feature, NodeInfo, Principal,
+    ClientPolicy, Cluster, Env, NodeInfo, Principal,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -190,12 +190,7 @@ impl UploadService {
             let detail = "File transfers are disabled on this gateway. Send messages instead.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
-        match self.entities.has_feature(Feature::MessageMetadata) {
-            true => self.authorizer.read_body(ctx, MAX_UPLOAD_BODY_BYTES).await,
-            false => Err(Problem::from(codes::UNAVAILABLE).detail(
-                "File transfers are unavailable until all nodes of the cluster are upgraded.",
-            )),
-        }
+        self.authorizer.read_body(ctx, MAX_UPLOAD_BODY_BYTES).await
     }
 
     async fn store_chunk(

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    Cluster, Env, Feature, NewMessage, Principal, entities::Entities, model::MessageId,
-};
+use heliograph_cluster_api::{Cluster, Env, NewMessage, Principal, model::MessageId};
 
 use crate::{
     files::UploadMatcher,
@@ -17,18 +15,13 @@ use crate::{
 /// Converts send requests into the messages that the cluster stores. Also reports each message to
 /// `UploadMatcher`, in case its sender uploads a file with the same id.
 pub(crate) struct MessageBuilder {
-    entities: Entities,
     env: Env,
     upload_matcher: Arc<UploadMatcher>,
 }
 
 impl MessageBuilder {
     pub(crate) fn new(cluster: &Cluster, upload_matcher: &Arc<UploadMatcher>) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            upload_matcher: Arc::clone(upload_matcher),
-        }
+        Self { env: cluster.env.clone(), upload_matcher: Arc::clone(upload_matcher) }
     }
 
     /// Converts a client's send request into the message that the cluster stores.
@@ -40,9 +33,7 @@ impl MessageBuilder {
     ) -> NewMessage {
         self.upload_matcher.on_message_sent(&sender.device, (&message_id, &request.recipient));
         let mut metadata = MessageMetadata::default();
-        // Store the sender's extra fields only if all nodes support message metadata. Older nodes
-        // would deliver the metadata as part of the content.
-        if !request.extra_fields.is_empty() && self.entities.has_feature(Feature::MessageMetadata) {
+        if !request.extra_fields.is_empty() {
             metadata.extra_fields = request.extra_fields.into();
         }
         let (content, metadata_bytes) = metadata.prepend_to(request.content);

@@ -67,8 +67,7 @@ pub struct UploadedBlob {
     pub root: [u8; 32],
     /// The Raft ids of the replicas that have the blob on disk.
     pub replicas: Vec<u64>,
-    /// Whether the blob counts against the quota for devices under a day old. Requires
-    /// [`Feature::RuntimeSettings`](crate::Feature::RuntimeSettings).
+    /// Whether the blob counts against the quota for devices under a day old.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_new_device: bool,
 }

@@ -77,10 +77,9 @@ impl AuthApi {
     fn build_register_command(&self, request: Registration) -> Result<Register, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&request.device);
-        let policy = match (topology.has_feature(Feature::ReregisterUntilFirstUse), request.proof) {
-            (false, _) => RegistrationRules::Legacy,
-            (true, RegistrationProof::ApiKey) => RegistrationRules::WithApiKey,
-            (true, _) => RegistrationRules::FirstUse,
+        let policy = match request.proof {
+            RegistrationProof::ApiKey => RegistrationRules::WithApiKey,
+            _ => RegistrationRules::FirstUse,
         };
         Ok(Register {
             mailbox,
@@ -133,11 +132,7 @@ impl AuthApi {
         principal: Principal,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let mailbox = self
-            .router
-            .require_feature(Feature::SenderControls)?
-            .key_hasher()
-            .mailbox(&principal.device);
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&principal.device);
         let rotate = |key_id, key_hash| {
             let old_key_id = principal.key_id;
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
@@ -157,9 +152,6 @@ impl AuthApi {
         deadline: Instant,
     ) -> Result<bool, RelayError> {
         let topology = self.router.topology()?;
-        if !topology.has_feature(Feature::ReregisterUntilFirstUse) {
-            return Err(RelayError::Unavailable);
-        }
         let mailbox = topology.key_hasher().mailbox(&device);
         let clears_contacts = topology.has_feature(Feature::OwnerChangeReset);
         let release = RelayRequest::Release(ReleaseDevice {
@@ -257,7 +249,7 @@ impl AuthApi {
         code: RecoveryCode,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let command = self.build_register_command(request)?;
         let mailbox = command.mailbox;
         let code = hash_code(&code, &mailbox, &topology.settings.secret_key);
@@ -275,7 +267,7 @@ impl AuthApi {
         proof: RecoveryProof,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
         let hash_code =
             |code: &RecoveryCode| hash_code(code, &mailbox, &topology.settings.secret_key);
@@ -331,8 +323,7 @@ impl AuthApi {
         // use defaults for both. The limits for new devices do not apply until the device
         // reconnects. The recipients of its messages are approved as contacts until the mailbox
         // subscription reports the real policy.
-        let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
-        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
+        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts: true })
     }
 
     pub(super) async fn confirm_key(

@@ -33,7 +33,7 @@ impl ContactsApi {
         key_id: Option<u64>,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let secret_key = &topology.settings.secret_key;
         let mailbox = topology.key_hasher().mailbox(&device);
         let to_fingerprint = |device: &DeviceId| fingerprint::hash_sender(device, secret_key);
@@ -59,7 +59,7 @@ impl ContactsApi {
         contact: DeviceId,
         deadline: Instant,
     ) -> Result<(AcceptPolicy, Option<ContactState>), RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
         let contact = fingerprint::hash_sender(&contact, &topology.settings.secret_key);
         let request = RelayRequest::Contact { mailbox, contact };
@@ -76,7 +76,7 @@ impl ContactsApi {
         DeviceLink { id, device: other, content_prefix, peer_data }: DeviceLink,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let hasher = topology.key_hasher();
         let (mailbox, other_mailbox) = (hasher.mailbox(&device), hasher.mailbox(&other));
         let shard = topology.shard_of(other_mailbox.slot());
@@ -92,8 +92,7 @@ impl ContactsApi {
         id: u64,
         deadline: Instant,
     ) -> Result<(), RelayError> {
-        let mailbox =
-            self.router.require_feature(Feature::SenderControls)?.key_hasher().mailbox(&device);
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&device);
         self.send_link_command(LinkCommand::Remove { mailbox, id }, deadline).await
     }
 
@@ -118,8 +117,7 @@ impl ContactsApi {
         device: DeviceId,
         deadline: Instant,
     ) -> Result<Vec<DeviceLink>, RelayError> {
-        let mailbox =
-            self.router.require_feature(Feature::SenderControls)?.key_hasher().mailbox(&device);
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&device);
         let request = RelayRequest::Links { mailbox };
         let response =
             self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
-};
+use heliograph_cluster_api::{DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage};
 use tokio::time::Instant;
 
 use crate::{
@@ -29,7 +27,7 @@ impl DeviceAdminApi {
         DeviceCursor(from): DeviceCursor,
         deadline: Instant,
     ) -> Result<DevicePage, RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let mut from = MailboxKey(from);
         loop {
             let shard = topology.shard_of(from.slot());
@@ -61,8 +59,7 @@ impl DeviceAdminApi {
         device: DeviceId,
         deadline: Instant,
     ) -> Result<Option<DeviceInfo>, RelayError> {
-        let from =
-            self.router.require_feature(Feature::SenderControls)?.key_hasher().mailbox(&device);
+        let from = self.router.topology()?.key_hasher().mailbox(&device);
         let request = RelayRequest::Devices { from, is_single: true };
         match self.router.call(&from, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Devices { mut devices, .. } => Ok(devices.pop()),
@@ -77,11 +74,8 @@ impl DeviceAdminApi {
         devices: Vec<DeviceId>,
         deadline: Instant,
     ) -> Result<Vec<SenderUsage>, RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let mut totals = vec![UsageTotals::default(); devices.len()];
-        if !topology.has_feature(Feature::RuntimeSettings) {
-            return Err(RelayError::Unavailable);
-        }
         let senders: Vec<u64> = devices.iter().map(|device| sender_hash(device.as_str())).collect();
         for shard in topology.shards() {
             let request = RelayRequest::SenderUsage { shard, senders: senders.clone() };
@@ -105,7 +99,7 @@ impl DeviceAdminApi {
         is_banned: bool,
         deadline: Instant,
     ) -> Result<u64, RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&device);
         let ban = Ban { mailbox, device: device.clone(), is_banned };
         let request = RelayRequest::Ban(Box::new(ban));

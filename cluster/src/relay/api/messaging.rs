@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use crate::{
     machine::{self, MessageOrigin, Outcome, sender_hash},
     membership::Membership,
-    metadata::features::Feature,
     model::{DeviceId, MailboxKey, Message, Priority},
     relay::{
         enqueue::to_send_result,
@@ -196,7 +195,7 @@ impl MessagingApi {
         cancel: bool,
         deadline: Instant,
     ) -> Result<Option<MessageStatus>, RelayError> {
-        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let topology = self.router.topology()?;
         let MessageRef { sender, recipient, message_id } = message;
         let secret_key = &topology.settings.secret_key;
         let mailbox = topology.key_hasher().mailbox(&recipient);
@@ -222,9 +221,6 @@ impl MessagingApi {
     ) -> Result<Duration, RelayError> {
         let topology = self.router.topology()?;
         let max_ttl = Duration::from_millis(topology.settings.client_limits.max_ttl_ms);
-        if !topology.has_feature(Feature::RuntimeSettings) {
-            return Ok(max_ttl);
-        }
         let QuotaCheck { sender, is_new_device, recipient, bytes } = check;
         let origin =
             if is_new_device { MessageOrigin::NewDevice } else { MessageOrigin::EstablishedDevice };

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use crate::{
     health::NodeHealth,
     membership::Membership,
-    metadata::{features::Feature, settings::RuntimeSettings},
-    model::{DeviceId, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES},
+    metadata::settings::RuntimeSettings,
+    model::{DeviceId, MAX_CONTENT_BYTES},
     process::Process,
     readiness::Readiness,
     replicas::Replicas,
@@ -71,10 +71,10 @@ impl NodeInfoApi {
         if runtime.timestamp_skew_ms.is_none() {
             policy.max_timestamp_skew = Duration::from_millis(configured.timestamp_skew_ms());
         }
+        // A node that is catching up may not know yet that the limit was raised, and clients do not
+        // retry a message that is too large.
         if self.health.is_catching_up() {
             policy.max_content_bytes = MAX_CONTENT_BYTES;
-        } else if !topology.is_some_and(|current| current.has_feature(Feature::Blobs)) {
-            policy.max_content_bytes = policy.max_content_bytes.min(MAX_INLINE_CONTENT_BYTES);
         }
         policy
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::{AcceptPolicy, Feature};
+use heliograph_cluster_api::AcceptPolicy;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -67,7 +67,7 @@ impl AuthHandler {
         // notification of a revocation that happened between the first read and this point.
         let mut key = read_key(&shard, slot, key_id)?;
         if let Some(key) = &mut key {
-            key.sender = self.sender_record(&shard, &key.mailbox)?;
+            key.sender = Some(Self::sender_record(&shard, &key.mailbox)?);
         }
         Ok(RelayResponse::Key { lease, term: fence.term, key })
     }
@@ -126,26 +126,21 @@ impl AuthHandler {
         Ok(RelayResponse::Done(outcome))
     }
 
-    /// Returns the device's attributes that affect the messages it sends. Returns `None` if the
-    /// feature `SenderControls` is not enabled.
+    /// Returns the device's attributes that affect the messages it sends.
     fn sender_record(
-        &self,
         shard: &ShardHandle,
         mailbox: &MailboxKey,
-    ) -> Result<Option<SenderRecord>, LeaderError> {
-        if !self.shards.has_feature(Feature::SenderControls) {
-            return Ok(None);
-        }
+    ) -> Result<SenderRecord, LeaderError> {
         let result = shard.read(|rows| {
             Ok((queries::device(rows, mailbox)?, queries::accept_policy(rows, mailbox)?))
         });
         let (device, accepts) = result.map_err(storage_error)?;
         let registered_ms =
             device.map_or(0, |device| shard.calendar().to_date_ms(device.registered_ms));
-        Ok(Some(SenderRecord {
+        Ok(SenderRecord {
             registered_ms,
             auto_approves_contacts: accepts == AcceptPolicy::Contacted,
-        }))
+        })
     }
 }
 

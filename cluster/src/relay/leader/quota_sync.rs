@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::Feature;
 use tokio::time::Instant;
 
 use super::led_shards::LedShards;
@@ -32,9 +31,7 @@ pub(super) async fn run_quota_sync(shards: Arc<LedShards>) {
     let (mut topology, mut synced) = (shards.topology.clone(), SyncedQuotas::new());
     loop {
         let current = topology.borrow_and_update().clone();
-        if let Some(current) =
-            current.filter(|current| current.has_feature(Feature::RuntimeSettings))
-        {
+        if let Some(current) = current {
             sync_shards(&shards, &current, &mut synced).await;
         }
         tokio::select! {

@@ -63,9 +63,7 @@ impl Recipients {
         let has_shares = topology
             .as_ref()
             .is_some_and(|topology| topology.has_feature(Feature::UnregisteredShares));
-        let limited =
-            topology.filter(|topology| topology.has_feature(Feature::ReregisterUntilFirstUse));
-        let shard = limited.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
+        let shard = topology.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
         let Some(shard) = shard.and_then(|shard| self.shards.replicas.get(shard)) else {
             return Command::Enqueue(enqueue);
         };

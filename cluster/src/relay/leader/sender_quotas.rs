@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{Feature, Quota};
+use heliograph_cluster_api::Quota;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -72,10 +72,7 @@ impl SenderQuotas {
     pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {
         loop {
             tokio::time::sleep(EXCHANGE_INTERVAL).await;
-            let topology = self.shards.topology();
-            if let Some(topology) =
-                topology.filter(|current| current.has_feature(Feature::RuntimeSettings))
-            {
+            if let Some(topology) = self.shards.topology() {
                 self.exchange_usage(&topology, health.disk.space());
             }
         }

@@ -247,9 +247,6 @@ fn subscribe_result(
     shard: &ShardHandle,
     mailbox: &MailboxKey,
 ) -> Result<SubscribeResult, LeaderError> {
-    // Nodes of an older release cannot decode `SubscribedAutoApproving`. They never receive it,
-    // because every device's accept policy is `Everyone` until all nodes support the feature
-    // `SenderControls`.
     let accepts =
         shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
     Ok(match accepts {

@@ -96,29 +96,9 @@ impl ShardRouter {
         self.topology.borrow().clone().ok_or(RelayError::Unavailable)
     }
 
-    /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` if
-    /// the cluster has not enabled `feature`.
-    pub(crate) fn require_feature(&self, feature: Feature) -> Result<Arc<Topology>, RelayError> {
-        Some(self.topology()?)
-            .filter(|topology| topology.has_feature(feature))
-            .ok_or(RelayError::Unavailable)
-    }
-
     /// Returns `true` if this node is part of a cluster and that cluster has enabled `feature`.
     pub(crate) fn has_feature(&self, feature: Feature) -> bool {
-        self.require_feature(feature).is_ok()
-    }
-
-    /// Waits until the cluster's topology (its nodes, shards and settings) satisfies `predicate`.
-    /// Returns `None` if the node shuts down first.
-    pub(crate) async fn wait_for_topology(
-        &self,
-        predicate: impl Fn(&Topology) -> bool,
-    ) -> Option<Arc<Topology>> {
-        let mut topology = self.topology.clone();
-        let result =
-            topology.wait_for(|topology| topology.as_deref().is_some_and(&predicate)).await;
-        result.ok()?.clone()
+        self.topology().is_ok_and(|topology| topology.has_feature(feature))
     }
 
     /// Sends a request to the leader of the mailbox's shard, retrying until the deadline.

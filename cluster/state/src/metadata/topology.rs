@@ -29,8 +29,8 @@ pub struct Topology {
     pub shards: Vec<Placement>,
     /// Cluster-wide settings.
     pub settings: ClusterSettings,
-    /// Bit set of the enabled features. It is omitted from the encoding while 0, so that the
-    /// previous release can read the topology.
+    /// Bit set of the enabled features. Release 0.2.0 creates a cluster with none, and then omits
+    /// this field from the encoding.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub features: u64,
 }
@@ -138,10 +138,8 @@ impl Topology {
 
     /// Returns whether the feature that a setting requires is enabled.
     pub fn supports(&self, setting: &Setting) -> bool {
-        match setting {
-            Setting::PongRetentionMs(_) => self.has_feature(Feature::RetainedMessages),
-            _ => is_baseline_setting(setting) || self.has_feature(Feature::RuntimeSettings),
-        }
+        !matches!(setting, Setting::PongRetentionMs(_))
+            || self.has_feature(Feature::RetainedMessages)
     }
 
     /// Returns the settings to show in the cluster status.
@@ -150,7 +148,7 @@ impl Topology {
     /// The reason is that the CLI of release 0.2 rejects a status that contains an unknown setting.
     pub fn visible_settings(&self) -> Vec<Setting> {
         let mut all = self.settings.all();
-        all.retain(|item| !matches!(item, Setting::PongRetentionMs(_)) || self.supports(item));
+        all.retain(|item| self.supports(item));
         all
     }
 
@@ -169,17 +167,4 @@ impl Topology {
         };
         QuotaOverrides(in_shard.map(to_override).collect())
     }
-}
-
-/// Returns `true` for the settings that operators can always change. All other settings can be
-/// changed only if the cluster has enabled `Feature::RuntimeSettings`.
-fn is_baseline_setting(setting: &Setting) -> bool {
-    matches!(
-        setting,
-        Setting::MessageBytes(_)
-            | Setting::DefaultTtlMs(_)
-            | Setting::MaxTtlMs(_)
-            | Setting::RequestsPerSecond(_)
-            | Setting::RequestsBurst(_)
-    )
 }

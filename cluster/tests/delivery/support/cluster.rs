@@ -97,32 +97,7 @@ impl Cluster {
         checkpoint: CheckpointConfig,
         bulk_faults: &BulkLaneFaults,
     ) -> Self {
-        Self::start_with_features(seed, checkpoint, bulk_faults, 0).await
-    }
-
-    /// Starts a cluster whose nodes announce all features, and waits until the features are
-    /// enabled.
-    pub(crate) async fn start_with_all_features(seed: u64) -> Self {
-        let checkpoint = CheckpointConfig::default();
-        let cluster = Self::start_with_features(
-            seed,
-            checkpoint,
-            &BulkLaneFaults::default(),
-            SUPPORTED_FEATURES,
-        )
-        .await;
-        eventually("all features are enabled", TEST_TIMEOUT, async || {
-            let features_of = |running: &RunningNode| {
-                running.node.topology().map(|features_of| features_of.features)
-            };
-            cluster
-                .running
-                .iter()
-                .flatten()
-                .all(|running| features_of(running) == Some(SUPPORTED_FEATURES))
-        })
-        .await;
-        cluster
+        Self::start_with_features(seed, checkpoint, bulk_faults, SUPPORTED_FEATURES).await
     }
 
     /// Starts a cluster whose nodes announce `features`.
@@ -173,7 +148,7 @@ impl Cluster {
         config.min_free_disk_bytes = FakeDiskSpace::MIN_FREE_BYTES;
         config.client_url = Some(Self::client_url(index));
         config.entity_handlers = handlers();
-        config.features |= self.features[index];
+        config.features = self.features[index];
         config.tracer = self.tracing.as_ref().map(|(ratio, spans)| spans.tracer(index, *ratio));
         let rng = SmallRng::seed_from_u64(self.seed * 100 + index as u64);
         let env = Env {

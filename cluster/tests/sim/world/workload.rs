@@ -51,16 +51,12 @@ impl World {
                 senders.set(senders.get() - 1);
             });
         }
-        let stop = self.start_transfer_clients(if self.supports_entities() {
-            TRANSFER_CLIENTS
-        } else {
-            0
-        });
+        let stop = self.start_transfer_clients(TRANSFER_CLIENTS);
         self.clients.spawn_local(async move {
             tokio::time::sleep_until(end).await;
             stop.set(true);
         });
-        for account in 0..if self.supports_entities() { bank::ACCOUNTS } else { 0 } {
+        for account in 0..bank::ACCOUNTS {
             let rng = SmallRng::seed_from_u64(self.rng.random());
             let (entity_clients, observed) =
                 (Rc::clone(&self.entity_clients), Rc::clone(&self.observed_balances));
@@ -134,7 +130,7 @@ impl World {
                 }
                 // Give clients time to finish their requests in flight.
                 tokio::time::sleep(Duration::from_secs(4)).await;
-                if self.supports_entities() && !self.observed_balances.borrow().is_empty() {
+                if !self.observed_balances.borrow().is_empty() {
                     bank::wait_for_watchers(
                         &self.entity_clients,
                         &self.observed_balances,

@@ -48,8 +48,7 @@ fn invite_mode_registers_only_invited_devices() {
     let node = AdminNode::start("registration = \"invite\"");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Retry the `invite` command until it succeeds. It fails until the new cluster has formed and
-    // has enabled the storage feature that invitations need.
+    // Retry the `invite` command until it succeeds. It fails until the new cluster has formed.
     let invited = eventually_blocking(secs(60), || {
         let invited = devices(&["invite", "--devices", "2", "--note", "the school"]);
         if invited.status.success() { Ok(utf8(&invited.stdout)) } else { Err(invited) }
@@ -94,8 +93,7 @@ fn operator_releases_device_id_to_new_key() {
     let node = AdminNode::start("");
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
-    // Retry until the new cluster has enabled the features that are needed to transfer a device id
-    // to a new key (a takeover).
+    // Retry until the new cluster has formed.
     eventually_blocking(secs(60), || match devices(&["takeovers"]) {
         requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),

@@ -78,14 +78,6 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     ];
     let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
     dev.wait_until_ready();
-    // Wait until the new cluster has enabled all optional features. Mosaic data that is stored
-    // before that point would never expire.
-    eventually_blocking(TIMEOUT, || {
-        let output = run(dir, "cluster status --output json");
-        let status: Value = serde_json::from_str(&output).unwrap_or_default();
-        let is_ready = status["health"] == "healthy" && status["upgrade"].is_null();
-        if is_ready { Ok(()) } else { Err(output) }
-    });
     for message in [
         record_submission(Kind::KEY_SCHEDULE, b""),
         record_submission(Kind::MICROBLOG_ROOT, b"post"),

@@ -43,14 +43,6 @@ struct Fixture {
 
 impl Fixture {
     fn new(nodes: Vec<HttpClient>) -> Self {
-        // Wait until every node has enabled all cluster features.
-        let scout = nodes[0].register("scout");
-        for node in &nodes {
-            eventually_blocking(secs(30), || match node.get("/api/v1/contacts/policy", &scout) {
-                Some((200, _)) => Ok(()),
-                other => Err(other),
-            });
-        }
         let (alice, bob) = (nodes[0].register("alice"), nodes[1].register("bob"));
         Self { nodes, alice, bob }
     }

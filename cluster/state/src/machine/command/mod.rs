@@ -344,8 +344,8 @@ pub struct RotateKey {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RegistrationRules {
-    /// The registration rules of older releases: an existing device can register again only with a
-    /// signed request.
+    /// The rules that release 0.2.0 applies in the first second of a new cluster, so its logs can
+    /// contain them: an existing device can register again only with a signed request.
     #[default]
     Legacy,
     /// A device that has never signed a registration may register again without a signature, for

@@ -325,9 +325,6 @@ pub(super) struct MessageRow<'a> {
     /// The messages from other senders that have the same message id, each given by its priority
     /// and sequence number. Only messages that were pending when this message was accepted are
     /// listed.
-    ///
-    /// Older releases, which lack the feature `SenderControls`, do not deliver this message until
-    /// the listed messages are removed.
     pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
