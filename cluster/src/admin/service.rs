@@ -111,7 +111,7 @@ impl AdminService {
                 cluster_id: self.process.config.cluster_id,
                 local_node: membership.local_id(),
                 topology: &topology,
-                replicas: membership.replication_factor(&topology),
+                replicas: topology.settings.replicas,
                 observations: self.client.observe_members(&topology, deadline).await,
             });
             if !status.groups.iter().any(is_between_leaders)

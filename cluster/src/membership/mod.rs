@@ -130,14 +130,6 @@ impl Membership {
         self.process.config.members.iter().any(|member| member.id == self.local_id())
     }
 
-    /// Returns the number of replicas that each shard should have.
-    pub(crate) fn replication_factor(&self, topology: &Topology) -> u8 {
-        match topology.settings.replicas {
-            0 => self.process.config.replicas,
-            replicas => replicas,
-        }
-    }
-
     /// Returns the number of nodes in the cluster.
     pub(crate) fn node_count(&self) -> usize {
         match self.topology() {

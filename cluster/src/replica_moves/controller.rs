@@ -180,7 +180,7 @@ impl ControllerState {
         });
         let liveness = liveness.collect();
         drop(detector);
-        let replicas = self.membership.replication_factor(topology);
+        let replicas = topology.settings.replicas;
         placement::observe(topology, &liveness, self.process.config.replace_after, replicas)
     }
 }

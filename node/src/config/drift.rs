@@ -91,9 +91,7 @@ pub(crate) struct Drift {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct EffectiveConfig {
-    /// The number of replicas per shard that the cluster uses. It is 0 if an older release formed
-    /// the cluster and did not store the number. Each node then takes the number from its own
-    /// configuration.
+    /// The number of replicas per shard that the cluster uses.
     replicas: u8,
     shards: usize,
     dedup_window_ms: u64,

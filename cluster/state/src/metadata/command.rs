@@ -6,7 +6,6 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::v1::{self, MemberV1, TopologyV1};
 use crate::{
     metadata::{group_placement::Replica, member::MemberState, topology::Topology},
     model::MailboxKey,
@@ -219,32 +218,8 @@ impl MetadataCommand {
     /// Decodes the payload of a log entry. Returns `None` if this build does not recognize it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
-            (1, body) => decode_v1(body),
             (&VERSION, body) => rmp_serde::from_slice(body).ok(),
             _ => None,
         }
     }
-}
-
-/// A command in format version 1, which must stay readable but is no longer written.
-#[derive(Deserialize)]
-enum CommandV1 {
-    Bootstrap(Box<TopologyV1>),
-    Admit { node: NodeId, incarnation: u32 },
-    Join(MemberV1),
-}
-
-/// Decodes a version 1 command, given the bytes after the version byte.
-fn decode_v1(bytes: &[u8]) -> Option<MetadataCommand> {
-    Some(match rmp_serde::from_slice(bytes).ok()? {
-        CommandV1::Bootstrap(topology) => {
-            MetadataCommand::Bootstrap(Box::new(v1::upgrade(*topology)))
-        }
-        CommandV1::Admit { node, incarnation } => {
-            MetadataCommand::Admit { node, incarnation, storage_id: None, token_hash: None }
-        }
-        CommandV1::Join(MemberV1 { id, address, .. }) => {
-            MetadataCommand::Invite { node: id, address, zone: String::new(), token_hash: None }
-        }
-    })
 }

@@ -10,7 +10,6 @@ mod state_machine;
 #[cfg(test)]
 mod state_machine_tests;
 pub mod topology;
-mod v1;
 
 pub use command::{MetadataCommand, MetadataOutcome};
 pub use state_machine::MetadataStateMachine;

@@ -76,8 +76,7 @@ pub struct ClusterSettings {
     pub default_ttl_ms: u64,
     /// Limits for shards and mailboxes.
     pub shard_config: ShardConfig,
-    /// Desired number of replicas per shard. It is 0 if an older release created the cluster. In
-    /// that case, each node uses the number from its own configuration.
+    /// Desired number of replicas per shard.
     #[serde(default)]
     pub replicas: u8,
     /// Limits that frontends enforce on clients.

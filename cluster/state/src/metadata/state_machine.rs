@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
-use super::{MetadataCommand, MetadataOutcome, v1};
+use super::{MetadataCommand, MetadataOutcome};
 use crate::metadata::{
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
@@ -35,7 +35,6 @@ impl MetadataStateMachine {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
         let topology = match bytes.split_first() {
-            Some((1, body)) => v1::decode_topology(body),
             Some((&TOPOLOGY_VERSION, body)) => rmp_serde::from_slice(body).ok(),
             _ => None,
         };

@@ -1,7 +1,7 @@
-//! Tests for metadata commands and for decoding older formats.
+//! Tests for metadata commands and their encoding.
 
 use heliograph_cluster_api::Setting;
-use heliograph_storage::{GroupId, MemoryRows, RowsRead, RowsWrite};
+use heliograph_storage::{GroupId, MemoryRows, RowsRead};
 use heliograph_transport::NodeId;
 
 use super::{
@@ -40,8 +40,7 @@ fn topology() -> Topology {
         settings: ClusterSettings {
             routing_key: [0xAA; 32],
             secret_key: [0xBB; 32],
-            // Use a maximum TTL of 90 days, because the test data in format version 1 was written
-            // with that value.
+            // Use a maximum TTL of 90 days, because the fixture was written with that value.
             shard_config: ShardConfig { max_ttl_ms: 90 * 86_400_000, ..ShardConfig::default() },
             ..ClusterSettings::default()
         },
@@ -102,39 +101,8 @@ fn set_target(nodes: &[NodeId], expected_version: u64) -> C {
     C::SetTarget { group: SHARD, target: nodes.to_vec(), expected_version }
 }
 
-fn unhex(text: &str) -> Vec<u8> {
-    let digits = text.trim().as_bytes().chunks(2);
-    digits.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
-}
-
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[test]
-fn v1_topology_and_commands_decode() {
-    let mut rows = MemoryRows::default();
-    let row = unhex(include_str!("../../../fixtures/topology-v1.hex"));
-    rows.put(TOPOLOGY_KEY, row.into());
-    let machine = MetadataStateMachine::load(&rows).unwrap();
-    assert_eq!(machine.topology(), Some(&topology()));
-    let commands = [
-        (
-            include_str!("../../../fixtures/meta-bootstrap-v1.hex"),
-            C::Bootstrap(Box::new(topology())),
-        ),
-        (
-            include_str!("../../../fixtures/meta-admit-v1.hex"),
-            C::Admit { node: C3, incarnation: 2, storage_id: None, token_hash: None },
-        ),
-        (
-            include_str!("../../../fixtures/meta-join-v1.hex"),
-            C::Invite { node: D, address: "node-4:7400".into(), zone: "".into(), token_hash: None },
-        ),
-    ];
-    for (bytes, command) in commands {
-        assert_eq!(C::decode(&unhex(bytes)), Some(command));
-    }
 }
 
 #[test]
