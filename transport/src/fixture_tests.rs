@@ -8,7 +8,7 @@ use bytes::Bytes;
 use self::compat::Format;
 use crate::{
     frame::{Frame, FrameDecoder, FrameHeader, FrameKind},
-    quic::hello_samples,
+    quic::hello_fixture,
 };
 
 #[test]
@@ -34,13 +34,13 @@ fn formats() -> Vec<Format> {
         let mut input = Bytes::copy_from_slice(bytes);
         FrameDecoder::default().decode(&mut input) == Ok(Some(frames[index].clone()))
     });
-    let mut formats = vec![Format { name: "frame", encoded, can_read }];
-    for (name, encoded, can_read) in hello_samples() {
-        formats.push(Format {
-            name,
-            encoded: vec![encoded],
-            can_read: Box::new(move |_, b| can_read(b)),
-        });
-    }
-    formats
+    let (hello, can_read_hello) = hello_fixture();
+    vec![
+        Format { name: "frame", encoded, can_read },
+        Format {
+            name: "hello",
+            encoded: vec![hello],
+            can_read: Box::new(move |_, bytes| can_read_hello(bytes)),
+        },
+    ]
 }

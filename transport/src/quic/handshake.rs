@@ -9,10 +9,9 @@ use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
-    hello::{Hello, HelloError, HelloVersion, LinkKind, PREFIX_BYTES},
+    hello::{Hello, HelloError, LinkKind, PREFIX_BYTES},
     link::{Established, TripwireSource, lane_count},
     peer::Peer,
-    tls,
 };
 use crate::{
     identity::{node_dns_name, node_id_from_certificate},
@@ -177,12 +176,11 @@ async fn client_handshake(
     if authenticated_node(shared, connection)? != peer.node {
         return Err(CloseCode::IdentityMismatch.into());
     }
-    let version = tls::negotiated_version(connection).ok_or(CloseCode::UnknownHandshakeVersion)?;
     let (mut send, mut recv) = connection.open_bi().await?;
     let hello = shared.hello(kind, None);
-    send.write_all(&hello.encode(version)).await.map_err(|_| HandshakeError::Stream)?;
+    send.write_all(&hello.encode()).await.map_err(|_| HandshakeError::Stream)?;
     send.finish().map_err(|_| HandshakeError::Stream)?;
-    let server_hello = read_hello(connection, &mut recv, version).await?;
+    let server_hello = read_hello(connection, &mut recv).await?;
     validate_hello(shared, &server_hello, peer.node)?;
     if server_hello.kind != kind {
         return Err(CloseCode::BadHandshake.into());
@@ -221,9 +219,8 @@ async fn server_handshake(
     connection: &Connection,
 ) -> Result<(Arc<Peer>, Established), HandshakeError> {
     let node = authenticated_node(shared, connection)?;
-    let version = tls::negotiated_version(connection).ok_or(CloseCode::UnknownHandshakeVersion)?;
     let (mut send, mut recv) = connection.accept_bi().await?;
-    let hello = read_hello(connection, &mut recv, version).await?;
+    let hello = read_hello(connection, &mut recv).await?;
     validate_hello(shared, &hello, node)?;
     if node >= shared.node {
         let peer = shared.peer(node).ok_or(CloseCode::WrongDirection)?;
@@ -243,7 +240,7 @@ async fn server_handshake(
     let offer =
         tripwire_source.as_ref().map(|(_, token)| (shared.local_addr.port(), token.clone()));
     let server_hello = shared.hello(hello.kind, offer);
-    send.write_all(&server_hello.encode(version)).await.map_err(|_| HandshakeError::Stream)?;
+    send.write_all(&server_hello.encode()).await.map_err(|_| HandshakeError::Stream)?;
     send.finish().map_err(|_| HandshakeError::Stream)?;
     let mut streams = Vec::with_capacity(lane_count(hello.kind));
     for index in 0..lane_count(hello.kind) {
@@ -293,13 +290,12 @@ fn validate_hello(shared: &Shared, hello: &Hello, node: NodeId) -> Result<(), Cl
 async fn read_hello(
     connection: &Connection,
     stream: &mut RecvStream,
-    version: HelloVersion,
 ) -> Result<Hello, HandshakeError> {
     let mut prefix = [0; PREFIX_BYTES];
     read_exact(connection, stream, &mut prefix).await?;
     let mut body = vec![0; Hello::body_bytes(prefix)?];
     read_exact(connection, stream, &mut body).await?;
-    Ok(Hello::decode(version, &body)?)
+    Ok(Hello::decode(&body)?)
 }
 
 async fn read_exact(

@@ -5,12 +5,9 @@
 //! ```text
 //! u16 length of what follows │ u8 version │ 16 bytes cluster id │ u16 node │ u32 incarnation
 //! │ u8 connection (0 control, 1 bulk) │ u16 tripwire port (0: none) │ 32 bytes tripwire token
-//! from version 2 on:
 //! │ u16 oldest protocol │ u16 newest protocol │ u64 features │ u64 boot │ u8 length │ build
 //! │ fields appended by later releases
 //! ```
-//!
-//! ALPN selects the newest frame version that both sides support.
 
 use bytes::Buf;
 
@@ -20,39 +17,21 @@ use crate::{
     tripwire::Token,
 };
 
-/// The version of the handshake frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HelloVersion {
-    /// The original format of the handshake frame. It has a fixed length, and does not include the
-    /// sender's protocol versions or features.
-    V1,
-    /// The format that adds the sender's capabilities to the handshake frame. Decoders ignore
-    /// unknown trailing bytes, so later releases can append fields.
-    V2,
-}
-
-impl HelloVersion {
-    /// Returns the version byte.
-    fn to_wire(self) -> u8 {
-        match self {
-            Self::V1 => 1,
-            Self::V2 => 2,
-        }
-    }
-}
+/// The version of the handshake frame. Decoders ignore unknown trailing bytes, so later releases
+/// can append fields without changing it.
+const VERSION: u8 = 2;
 
 /// Size of the length field, in bytes.
 pub(super) const PREFIX_BYTES: usize = 2;
 
-/// Size in bytes of a version 1 handshake frame, without its length field. Later versions start
-/// with the same fields.
-const V1_BODY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
+/// Size in bytes of the fields between the length field and the capabilities.
+const IDENTITY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
 
 /// Size in bytes of the fixed-length capability fields in a handshake frame. The software version
 /// string, which has a variable length, follows these fields.
 const CAPABILITIES_BYTES: usize = 2 + 2 + 8 + 8 + 1;
 
-/// Maximum body size in any version. This bounds how much a peer can make this node read.
+/// Maximum body size. This bounds how much a peer can make this node read.
 const MAX_BODY_BYTES: usize = 256;
 
 /// The type of connection between two nodes.
@@ -86,8 +65,7 @@ pub(super) struct Hello {
     /// The port and authentication token for opening the tripwire (the TCP connection for crash
     /// detection). Only the node that accepts a main (control) connection sends them.
     pub(super) tripwire: Option<(u16, Token)>,
-    /// The protocol versions and features that the sender supports. A version 1 frame does not
-    /// contain this information, so default values are used.
+    /// The protocol versions and features that the sender supports.
     pub(super) capabilities: Capabilities,
 }
 
@@ -99,16 +77,13 @@ pub(super) enum HelloError {
 }
 
 impl Hello {
-    /// Encodes the frame in the given version.
-    pub(super) fn encode(&self, version: HelloVersion) -> Vec<u8> {
+    /// Encodes the frame.
+    pub(super) fn encode(&self) -> Vec<u8> {
         let build = self.capabilities.build_bytes();
-        let body_bytes = match version {
-            HelloVersion::V1 => V1_BODY_BYTES,
-            HelloVersion::V2 => V1_BODY_BYTES + CAPABILITIES_BYTES + build.len(),
-        };
+        let body_bytes = IDENTITY_BYTES + CAPABILITIES_BYTES + build.len();
         let mut bytes = Vec::with_capacity(PREFIX_BYTES + body_bytes);
         bytes.extend_from_slice(&(body_bytes as u16).to_be_bytes());
-        bytes.push(version.to_wire());
+        bytes.push(VERSION);
         bytes.extend_from_slice(&self.cluster_id);
         bytes.extend_from_slice(&self.node.0.to_be_bytes());
         bytes.extend_from_slice(&self.incarnation.to_be_bytes());
@@ -123,15 +98,13 @@ impl Hello {
             }
             None => bytes.extend_from_slice(&[0; 2 + Token::BYTES]),
         }
-        if version == HelloVersion::V2 {
-            let Capabilities { protocols, features, boot_id, .. } = &self.capabilities;
-            bytes.extend_from_slice(&protocols.min.to_be_bytes());
-            bytes.extend_from_slice(&protocols.max.to_be_bytes());
-            bytes.extend_from_slice(&features.to_be_bytes());
-            bytes.extend_from_slice(&boot_id.to_be_bytes());
-            bytes.push(build.len() as u8);
-            bytes.extend_from_slice(build);
-        }
+        let Capabilities { protocols, features, boot_id, .. } = &self.capabilities;
+        bytes.extend_from_slice(&protocols.min.to_be_bytes());
+        bytes.extend_from_slice(&protocols.max.to_be_bytes());
+        bytes.extend_from_slice(&features.to_be_bytes());
+        bytes.extend_from_slice(&boot_id.to_be_bytes());
+        bytes.push(build.len() as u8);
+        bytes.extend_from_slice(build);
         bytes
     }
 
@@ -144,18 +117,14 @@ impl Hello {
         }
     }
 
-    /// Decodes a frame body in the negotiated version. The version byte is checked first, to
-    /// distinguish a version mismatch from garbage.
-    pub(super) fn decode(version: HelloVersion, mut body: &[u8]) -> Result<Self, HelloError> {
+    /// Decodes a frame body. The version byte is checked first, to distinguish a version mismatch
+    /// from garbage.
+    pub(super) fn decode(mut body: &[u8]) -> Result<Self, HelloError> {
         let bytes = body.len();
-        if body.try_get_u8().map_err(|_| HelloError::Malformed)? != version.to_wire() {
+        if body.try_get_u8().map_err(|_| HelloError::Malformed)? != VERSION {
             return Err(HelloError::UnknownVersion);
         }
-        let is_valid_length = match version {
-            HelloVersion::V1 => bytes == V1_BODY_BYTES,
-            HelloVersion::V2 => bytes >= V1_BODY_BYTES + CAPABILITIES_BYTES,
-        };
-        if !is_valid_length {
+        if bytes < IDENTITY_BYTES + CAPABILITIES_BYTES {
             return Err(HelloError::Malformed);
         }
         let mut cluster_id = [0; 16];
@@ -171,10 +140,7 @@ impl Hello {
         let mut token = [0; Token::BYTES];
         body.copy_to_slice(&mut token);
         let tripwire = (port != 0).then_some((port, Token::new(token)));
-        let capabilities = match version {
-            HelloVersion::V1 => Capabilities::v1(),
-            HelloVersion::V2 => decode_capabilities(body)?,
-        };
+        let capabilities = decode_capabilities(body)?;
         Ok(Self { cluster_id, node, incarnation, kind, tripwire, capabilities })
     }
 }
@@ -198,19 +164,17 @@ fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
     Ok(Capabilities { protocols, features, boot_id, build })
 }
 
-/// Decodes `body` in every version, and checks that valid frames survive a round trip.
+/// Decodes `body`, and checks that valid frames survive a round trip.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(body: &[u8]) {
-    for version in [HelloVersion::V1, HelloVersion::V2] {
-        let Ok(hello) = Hello::decode(version, body) else { continue };
-        let bytes = hello.encode(version);
-        let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
-        assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
-        // The decoder ignores unknown bytes at the end of the input. Encoding the decoded frame
-        // again may therefore produce fewer bytes than the input had.
-        assert!(reencoded.len() <= body.len());
-        assert_eq!(Hello::decode(version, reencoded), Ok(hello));
-    }
+    let Ok(hello) = Hello::decode(body) else { return };
+    let bytes = hello.encode();
+    let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
+    assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
+    // The decoder ignores unknown bytes at the end of the input. Encoding the decoded frame
+    // again may therefore produce fewer bytes than the input had.
+    assert!(reencoded.len() <= body.len());
+    assert_eq!(Hello::decode(reencoded), Ok(hello));
 }
 
 #[cfg(test)]
@@ -218,8 +182,6 @@ pub(super) mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-
-    const VERSIONS: [HelloVersion; 2] = [HelloVersion::V1, HelloVersion::V2];
 
     fn sample(capabilities: Capabilities) -> Hello {
         Hello {
@@ -241,21 +203,12 @@ pub(super) mod tests {
         }
     }
 
-    /// A fixture's name, its bytes and a function that checks whether bytes decode to it.
-    pub(crate) type Sample = (&'static str, Vec<u8>, fn(&[u8]) -> bool);
-
-    /// Returns the handshake frames that are saved as fixtures for each release.
-    pub(crate) fn samples() -> [Sample; 2] {
-        [
-            ("hello-first", sample(Capabilities::v1()).encode(HelloVersion::V1), |bytes| {
-                let body = &bytes[PREFIX_BYTES..];
-                Hello::decode(HelloVersion::V1, body) == Ok(sample(Capabilities::v1()))
-            }),
-            ("hello", sample(sample_capabilities()).encode(HelloVersion::V2), |bytes| {
-                let body = &bytes[PREFIX_BYTES..];
-                Hello::decode(HelloVersion::V2, body) == Ok(sample(sample_capabilities()))
-            }),
-        ]
+    /// Returns the handshake frame that is saved as a fixture for each release, and a function that
+    /// checks whether bytes decode to it.
+    pub(crate) fn fixture() -> (Vec<u8>, fn(&[u8]) -> bool) {
+        (sample(sample_capabilities()).encode(), |bytes| {
+            Hello::decode(&bytes[PREFIX_BYTES..]) == Ok(sample(sample_capabilities()))
+        })
     }
 
     fn hex(bytes: &[u8]) -> String {
@@ -265,54 +218,42 @@ pub(super) mod tests {
     #[test]
     fn encoding_matches_documented_layout() {
         let token = "ee".repeat(32);
-        let v1 = hex(&sample(Capabilities::v1()).encode(HelloVersion::V1));
         let body = format!("30313233343536373839616263646566010200000003011151{token}");
-        assert_eq!(v1, format!("003a01{body}"));
-        let v2 = hex(&sample(sample_capabilities()).encode(HelloVersion::V2));
+        let encoded = hex(&sample(sample_capabilities()).encode());
         let tail = "000100020000000000000005010203040506070805302e312e30";
-        assert_eq!(v2, format!("005402{body}{tail}"));
+        assert_eq!(encoded, format!("005402{body}{tail}"));
     }
 
     #[test]
     fn unknown_version_is_distinguished_from_malformed_hello() {
-        for version in VERSIONS {
-            let mut bytes = sample(sample_capabilities()).encode(version);
-            bytes[PREFIX_BYTES] = 3;
-            let decoded = Hello::decode(version, &bytes[PREFIX_BYTES..]);
-            assert_eq!(decoded, Err(HelloError::UnknownVersion));
-            assert_eq!(Hello::decode(version, &[]), Err(HelloError::Malformed));
-            let short = [version.to_wire(), 2, 3];
-            assert_eq!(Hello::decode(version, &short), Err(HelloError::Malformed));
-        }
+        let mut bytes = sample(sample_capabilities()).encode();
+        bytes[PREFIX_BYTES] = 3;
+        let decoded = Hello::decode(&bytes[PREFIX_BYTES..]);
+        assert_eq!(decoded, Err(HelloError::UnknownVersion));
+        assert_eq!(Hello::decode(&[]), Err(HelloError::Malformed));
+        let short = [VERSION, 2, 3];
+        assert_eq!(Hello::decode(&short), Err(HelloError::Malformed));
         assert_eq!(Hello::body_bytes([0, 0]), Err(HelloError::Malformed));
         assert_eq!(Hello::body_bytes([1, 1]), Err(HelloError::Malformed));
         assert_eq!(Hello::body_bytes([1, 0]), Ok(MAX_BODY_BYTES));
     }
 
     #[test]
-    fn trailing_bytes_are_ignored_only_in_v2() {
-        let mut bytes = sample(sample_capabilities()).encode(HelloVersion::V2);
+    fn trailing_bytes_are_ignored() {
+        let mut bytes = sample(sample_capabilities()).encode();
         bytes.extend_from_slice(b"something new");
-        let decoded = Hello::decode(HelloVersion::V2, &bytes[PREFIX_BYTES..]);
+        let decoded = Hello::decode(&bytes[PREFIX_BYTES..]);
         assert_eq!(decoded, Ok(sample(sample_capabilities())));
-        let mut bytes = sample(Capabilities::v1()).encode(HelloVersion::V1);
-        bytes.push(0);
-        let decoded = Hello::decode(HelloVersion::V1, &bytes[PREFIX_BYTES..]);
-        assert_eq!(
-            decoded,
-            Err(HelloError::Malformed),
-            "a version 1 handshake frame with extra bytes at the end should be rejected"
-        );
     }
 
     #[test]
     fn invalid_capabilities_are_rejected() {
-        let bytes = sample(sample_capabilities()).encode(HelloVersion::V2);
-        let start = PREFIX_BYTES + V1_BODY_BYTES;
+        let bytes = sample(sample_capabilities()).encode();
+        let start = PREFIX_BYTES + IDENTITY_BYTES;
         for (offset, byte) in [(1, 0), (1, 3), (20, 33), (20, 200), (21, b'\n')] {
             let mut bytes = bytes.clone();
             bytes[start + offset] = byte;
-            let decoded = Hello::decode(HelloVersion::V2, &bytes[PREFIX_BYTES..]);
+            let decoded = Hello::decode(&bytes[PREFIX_BYTES..]);
             assert_eq!(decoded, Err(HelloError::Malformed), "{byte} at {offset}");
         }
     }
@@ -332,7 +273,7 @@ pub(super) mod tests {
         ) {
             let protocols = ProtocolRange { min: protocols.0, max: protocols.0 + protocols.1 };
             let capabilities = Capabilities { protocols, features, boot_id, build: build.into() };
-            let mut hello = Hello {
+            let hello = Hello {
                 cluster_id,
                 node: NodeId(node),
                 incarnation,
@@ -340,25 +281,16 @@ pub(super) mod tests {
                 tripwire: tripwire.map(|(port, token)| (port, Token::new(token))),
                 capabilities,
             };
-            for version in [HelloVersion::V2, HelloVersion::V1] {
-                let bytes = hello.encode(version);
-                let (prefix, body) = bytes.split_at(PREFIX_BYTES);
-                prop_assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(body.len()));
-                if version == HelloVersion::V1 {
-                    hello.capabilities = Capabilities::v1();
-                }
-                prop_assert_eq!(Hello::decode(version, body), Ok(hello.clone()));
-            }
+            let bytes = hello.encode();
+            let (prefix, body) = bytes.split_at(PREFIX_BYTES);
+            prop_assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(body.len()));
+            prop_assert_eq!(Hello::decode(body), Ok(hello));
         }
 
         #[test]
         fn garbage_never_panics(body in vec(any::<u8>(), 0..120)) {
-            for version in VERSIONS {
-                let _ = Hello::decode(version, &body);
-                let mut body = body.clone();
-                body.insert(0, version.to_wire());
-                let _ = Hello::decode(version, &body);
-            }
+            let _ = Hello::decode(&body);
+            let _ = Hello::decode(&[&[VERSION], &body[..]].concat());
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) use self::config::{IDLE_TIMEOUT, MAX_LANE_FRAMES};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]
-pub(crate) use self::hello::tests::samples as hello_samples;
+pub(crate) use self::hello::tests::fixture as hello_fixture;
 pub use self::probe::{ProbeError, probe};
 use self::{
     handshake::HandshakeError,
@@ -110,8 +110,8 @@ impl QuicNetwork {
     /// detection. Must be called within a Tokio runtime, after the metrics recorder is installed.
     pub fn bind(config: QuicConfig) -> Result<Arc<Self>, BindError> {
         config.identity.verify_node(config.node, config.cluster_id)?;
-        let QuicConfig { identity, limits, capabilities, .. } = &config;
-        let settings = tls::build_configs(identity, limits, capabilities.protocols)?;
+        let QuicConfig { identity, limits, .. } = &config;
+        let settings = tls::build_configs(identity, limits)?;
         let (udp, tripwires, local_addr) = socket::bind(config.listen, &config.limits)?;
         let endpoint = Endpoint::new(
             settings.endpoint,
@@ -155,7 +155,7 @@ impl QuicNetwork {
     pub fn renew_identity(&self, identity: &Identity) -> Result<(), BindError> {
         let shared = &self.shared;
         identity.verify_node(shared.node, shared.cluster_id)?;
-        let settings = tls::build_configs(identity, &shared.limits, shared.capabilities.protocols)?;
+        let settings = tls::build_configs(identity, &shared.limits)?;
         *shared.client_config.write() = settings.client;
         shared.endpoint.set_server_config(Some(settings.server));
         Ok(())

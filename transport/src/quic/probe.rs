@@ -15,7 +15,6 @@ use crate::{
     close_code::is_handshake_rejection,
     identity::{Identity, node_dns_name},
     network::NodeId,
-    protocol::Capabilities,
 };
 
 /// The reason that a handshake probe failed.
@@ -50,8 +49,7 @@ pub async fn probe(
     peer: NodeId,
     address: SocketAddr,
 ) -> Result<(), ProbeError> {
-    let protocols = Capabilities::new(0, 0).protocols;
-    let client = tls::build_configs(identity, &QuicLimits::default(), protocols)?.client;
+    let client = tls::build_configs(identity, &QuicLimits::default())?.client;
     let local = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use quinn::{
-    AckFrequencyConfig, ClientConfig, Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    AckFrequencyConfig, ClientConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
     ServerConfig, TransportConfig, VarInt,
     congestion::CubicConfig,
-    crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig},
+    crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use rustls::{
     RootCertStore,
@@ -16,37 +16,12 @@ use rustls::{
     version::TLS13,
 };
 
-use super::{
-    BindError, QuicLimits,
-    hello::{HelloVersion, LinkKind},
-    link,
-};
-use crate::{
-    identity::Identity,
-    protocol::{PROTOCOL_WITH_CAPABILITIES, ProtocolRange},
-};
+use super::{BindError, QuicLimits, hello::LinkKind, link};
+use crate::identity::Identity;
 
-/// The ALPN protocol name for each version of the handshake frame, newest first. Future versions of
-/// the node-to-node protocol need no new ALPN name, because the handshake frame negotiates them.
-const ALPN: [(&[u8], HelloVersion); 2] =
-    [(b"heliograph/2", HelloVersion::V2), (b"heliograph/1", HelloVersion::V1)];
-
-/// Returns the ALPN names to offer in the TLS handshake, for a node that supports the node-to-node
-/// protocol versions in `protocols`.
-fn alpn_protocols(protocols: ProtocolRange) -> Vec<Vec<u8>> {
-    let supported = ALPN.iter().filter(|(_, version)| match version {
-        HelloVersion::V2 => protocols.max >= PROTOCOL_WITH_CAPABILITIES,
-        HelloVersion::V1 => protocols.min < PROTOCOL_WITH_CAPABILITIES,
-    });
-    supported.map(|(name, _)| name.to_vec()).collect()
-}
-
-/// Returns the handshake frame version that ALPN selected.
-pub(super) fn negotiated_version(connection: &Connection) -> Option<HelloVersion> {
-    let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
-    let name = data.protocol?;
-    ALPN.iter().find(|(protocol, _)| *protocol == name).map(|(_, version)| *version)
-}
+/// The ALPN protocol name. Future versions of the node-to-node protocol need no new name, because
+/// the handshake frame negotiates them. QUIC fails the TLS handshake if the peer does not offer it.
+const ALPN: &[u8] = b"heliograph/2";
 
 /// Maximum UDP payload size in bytes. Path MTU discovery may choose a smaller size.
 ///
@@ -108,9 +83,7 @@ pub(super) struct EndpointConfigs {
 pub(super) fn build_configs(
     identity: &Identity,
     limits: &QuicLimits,
-    protocols: ProtocolRange,
 ) -> Result<EndpointConfigs, BindError> {
-    let names = alpn_protocols(protocols);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     for root in &identity.roots {
@@ -120,7 +93,7 @@ pub(super) fn build_configs(
     let transport = Arc::new(transport_config(limits)?);
 
     let mut server = server_crypto(identity, Arc::clone(&roots), Arc::clone(&provider))?;
-    server.alpn_protocols.clone_from(&names);
+    server.alpn_protocols = vec![ALPN.to_vec()];
     let server = QuicServerConfig::try_from(server).map_err(|_| BindError::CipherSuite)?;
     let mut server = ServerConfig::with_crypto(Arc::new(server));
     server.transport_config(Arc::clone(&transport));
@@ -128,7 +101,7 @@ pub(super) fn build_configs(
     server.max_incoming(MAX_INCOMING);
 
     let mut client = client_crypto(identity, roots, provider)?;
-    client.alpn_protocols = names;
+    client.alpn_protocols = vec![ALPN.to_vec()];
     let client = QuicClientConfig::try_from(client).map_err(|_| BindError::CipherSuite)?;
     let mut client = ClientConfig::new(Arc::new(client));
     client.transport_config(transport);

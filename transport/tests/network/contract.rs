@@ -54,7 +54,7 @@ contract!(
     removed_peer_stays_disconnected_until_added_again,
     no_peer_connects_before_serve,
     call_to_self_returns_not_connected,
-    adjacent_releases_negotiate_older_protocol,
+    adjacent_releases_negotiate_common_protocol,
     peer_info_reports_remote_capabilities,
 );
 
@@ -342,13 +342,15 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
     );
 }
 
-/// Checks that a node of this release and a node of the previous release agree on the older
-/// protocol version. The test runs twice, so that each of the two nodes opens the connection once.
-async fn adjacent_releases_negotiate_older_protocol<H: Harness>() {
+/// Checks that a node of this release and a node with the protocol versions of release 0.2.0 agree
+/// on a version. The test runs twice, so that each of the two nodes opens the connection once.
+async fn adjacent_releases_negotiate_common_protocol<H: Harness>() {
     for older in [1, 2] {
         let mut harness = H::new(MAX_CALLS);
         let capabilities = |id| match id == older {
-            true => Capabilities { protocols: ProtocolRange::V1, ..test_capabilities() },
+            true => {
+                Capabilities { protocols: ProtocolRange { min: 1, max: 2 }, ..test_capabilities() }
+            }
             false => test_capabilities(),
         };
         let mut one = harness.start_node_with(1, &[], capabilities(1));
@@ -359,8 +361,8 @@ async fn adjacent_releases_negotiate_older_protocol<H: Harness>() {
         wait_for_bulk_lane(&one, two.id).await;
         for (node, peer) in [(&one, two.id), (&two, one.id)] {
             let info = node.network.peer_info(peer).unwrap();
-            assert_eq!(info.protocol, 1);
-            assert_eq!((info.capabilities.features, info.capabilities.boot_id), (0, 0));
+            assert_eq!(info.protocol, 2);
+            assert_eq!(info.capabilities.features, test_capabilities().features);
             let request = Bytes::from_static(b"hello");
             let response =
                 node.network.call(peer, Lane::Urgent, request.clone(), test_deadline()).await;

@@ -58,19 +58,10 @@ impl Fixture {
             .unwrap()
     }
 
-    /// Sends a version 2 handshake frame that the node under test is expected to reject. Returns
+    /// Sends a handshake frame that the node under test is expected to reject. Returns
     /// the code and the reason with which that node closes the connection.
     async fn rejection_with_reason(&self, id: u16, hello: &[u8]) -> (u64, String) {
-        let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
-        let address = self.harness.socket_address(TARGET);
-        let raw = RawPeer::connect_with_alpn(
-            b"heliograph/2",
-            &identity,
-            Some(&identity),
-            TARGET,
-            address,
-        );
-        let raw = raw.await.unwrap();
+        let raw = self.connect_raw(id).await;
         let _server_hello = raw.send_hello(hello).await;
         raw.closed().await
     }
@@ -102,7 +93,7 @@ async fn invalid_hello_is_rejected_with_close_code() {
     let mut fixture = Fixture::new().await;
     let valid = RawHello::new(ATTACKER);
     let cases = [
-        ("version", ATTACKER, RawHello { version: 2, ..valid }.encode(), 16),
+        ("version", ATTACKER, RawHello { version: 3, ..valid }.encode(), 16),
         ("cluster", ATTACKER, RawHello { cluster_id: [0; 16], ..valid }.encode(), 17),
         ("wrong node id", ATTACKER, RawHello::new(HONEST).encode(), 18),
         ("dial-back", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
@@ -111,7 +102,7 @@ async fn invalid_hello_is_rejected_with_close_code() {
         ("not a peer", 0, RawHello::new(0).encode(), 2),
         ("empty", ATTACKER, vec![0, 0], 21),
         ("too long", ATTACKER, vec![0xff, 0xff], 21),
-        ("wrong length", ATTACKER, vec![0, 2, 1, 1], 21),
+        ("wrong length", ATTACKER, vec![0, 2, 2, 1], 21),
     ];
     for (name, id, hello, code) in cases {
         assert_eq!(fixture.rejection_code(id, &hello).await, code, "{name}");
@@ -122,21 +113,21 @@ async fn invalid_hello_is_rejected_with_close_code() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_capabilities_are_rejected_with_close_code() {
     let mut fixture = Fixture::new().await;
-    let hello = RawHello { version: 2, ..RawHello::new(ATTACKER) };
-    let (code, reason) = fixture.rejection_with_reason(ATTACKER, &hello.encode_v2(7, 9, 1)).await;
+    let hello = RawHello::new(ATTACKER);
+    let (code, reason) = fixture.rejection_with_reason(ATTACKER, &hello.encode_with(7, 9, 1)).await;
     assert_eq!(code, 23);
     assert!(
-        reason.contains("1 to 2") && reason.contains("7 to 9"),
+        reason.contains("2 to 2") && reason.contains("7 to 9"),
         "the reason should name both ranges: {reason}"
     );
-    let duplicate = RawHello { version: 2, ..RawHello::new(HONEST) };
+    let duplicate = RawHello::new(HONEST);
     let (code, reason) =
-        fixture.rejection_with_reason(HONEST, &duplicate.encode_v2(1, 2, u64::MAX)).await;
+        fixture.rejection_with_reason(HONEST, &duplicate.encode_with(1, 2, u64::MAX)).await;
     assert_eq!(code, 24, "{reason}");
     for (name, hello) in [
-        ("missing capabilities", hello.encode()),
+        ("missing capabilities", hello.encode_truncated()),
         ("first version", RawHello { version: 1, ..hello }.encode()),
-        ("inverted version range", hello.encode_v2(2, 1, 1)),
+        ("inverted version range", hello.encode_with(2, 1, 1)),
     ] {
         let (code, _) = fixture.rejection_with_reason(ATTACKER, &hello).await;
         assert!([16, 21].contains(&code), "{name}: {code}");

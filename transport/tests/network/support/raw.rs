@@ -29,11 +29,17 @@ pub struct RawHello {
 
 impl RawHello {
     pub fn new(node: u16) -> Self {
-        Self { version: 1, cluster_id: CLUSTER, node, incarnation: 1 }
+        Self { version: 2, cluster_id: CLUSTER, node, incarnation: 1 }
     }
 
-    /// Encodes the handshake frame for a control connection.
+    /// Encodes the handshake frame for a control connection, with the protocol versions of release
+    /// 0.2.0.
     pub fn encode(self) -> Vec<u8> {
+        self.encode_with(1, 2, 1)
+    }
+
+    /// Encodes a frame that ends before the capabilities.
+    pub fn encode_truncated(self) -> Vec<u8> {
         let mut body = vec![self.version];
         body.extend(self.cluster_id);
         body.extend(self.node.to_be_bytes());
@@ -43,9 +49,9 @@ impl RawHello {
         with_length_prefix(body)
     }
 
-    /// Encodes a version 2 frame with an unknown trailing field.
-    pub fn encode_v2(self, min: u16, max: u16, boot_id: u64) -> Vec<u8> {
-        let mut body = self.encode().split_off(2);
+    /// Encodes a frame with these capabilities and an unknown trailing field.
+    pub fn encode_with(self, min: u16, max: u16, boot_id: u64) -> Vec<u8> {
+        let mut body = self.encode_truncated().split_off(2);
         body.extend(min.to_be_bytes());
         body.extend(max.to_be_bytes());
         body.extend(0u64.to_be_bytes());
@@ -76,17 +82,6 @@ impl RawPeer {
         target: NodeId,
         address: SocketAddr,
     ) -> Result<Self, ConnectionError> {
-        Self::connect_with_alpn(b"heliograph/1", roots, identity, target, address).await
-    }
-
-    /// Completes only the TLS handshake, offering the given ALPN name.
-    pub async fn connect_with_alpn(
-        alpn: &[u8],
-        roots: &Identity,
-        identity: Option<&Identity>,
-        target: NodeId,
-        address: SocketAddr,
-    ) -> Result<Self, ConnectionError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut store = RootCertStore::empty();
         for root in &roots.roots {
@@ -102,7 +97,7 @@ impl RawPeer {
                 .unwrap(),
             None => config.with_no_client_auth(),
         };
-        config.alpn_protocols = vec![alpn.to_vec()];
+        config.alpn_protocols = vec![b"heliograph/2".to_vec()];
         let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
         let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let name = node_dns_name(target, CLUSTER);
