@@ -10,10 +10,8 @@ use crate::GroupId;
 
 /// The first bytes of every segment file.
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"HGSEGLOG";
-/// The format version that this build writes. It supports encrypted entries.
+/// The format version that this build reads and writes.
 pub(super) const FORMAT_VERSION: u32 = 2;
-/// The previous format version, without encryption. It must always remain readable.
-const FORMAT_VERSION_UNENCRYPTED: u32 = 1;
 /// Size of a segment header in bytes, a multiple of [`RECORD_ALIGNMENT`].
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 /// Magic number at the start of every log record. After corrupt data, recovery searches for this
@@ -78,7 +76,7 @@ impl SegmentHeader {
             return Err(HeaderError::Invalid);
         }
         match u32_at(bytes, 8) {
-            version @ (FORMAT_VERSION_UNENCRYPTED | FORMAT_VERSION) => Ok(SegmentHeader {
+            version @ FORMAT_VERSION => Ok(SegmentHeader {
                 version,
                 allocated_bytes: u32_at(bytes, 12),
                 sequence: u64_at(bytes, 16),
@@ -94,14 +92,7 @@ impl SegmentHeader {
 
     /// Returns the seed for this segment's record checksums, which also starts the checksum chain.
     pub(super) fn seed(&self) -> u32 {
-        let bytes = self.encode();
-        match self.version {
-            // Format version 1 computed the seed over the whole header, including the header's own
-            // CRC. That gives the same seed for every header, but it is still required to read
-            // version 1 segments.
-            FORMAT_VERSION_UNENCRYPTED => crc32c::crc32c(&bytes),
-            _ => u32_at(&bytes, 60),
-        }
+        u32_at(&self.encode(), 60)
     }
 }
 

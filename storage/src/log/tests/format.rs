@@ -1,5 +1,4 @@
-//! Compares a small log's bytes with the version 1 and current examples in
-//! `docs/reference/log-format.md`.
+//! Compares a small log's bytes with the example in `docs/reference/log-format.md`.
 //!
 //! Changing these bytes changes the format. That requires a new version, and old versions must stay
 //! readable.
@@ -80,8 +79,8 @@ fn small_log_matches_documented_format() {
     assert!(REFERENCE.contains(&hex), "log-format.md should contain these bytes:\n{hex}");
 }
 
-fn documented_bytes(block: usize) -> Vec<u8> {
-    let block = REFERENCE.split("```hex\n").nth(block).and_then(|rest| rest.split("```").next());
+fn documented_bytes() -> Vec<u8> {
+    let block = REFERENCE.split("```hex\n").nth(1).and_then(|rest| rest.split("```").next());
     let rows = block.expect("log-format.md should contain a hex block").lines();
     let digits = rows.flat_map(|row| row.split_whitespace().skip(1));
     digits
@@ -89,25 +88,23 @@ fn documented_bytes(block: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Logs in version 1 (unencrypted) and version 2 must always remain readable.
+/// Release 0.2.0 writes version 2, so it must remain readable.
 #[test]
-fn documented_versions_1_and_2_are_readable() {
+fn documented_version_2_is_readable() {
     let key_disk = MemoryKeyDisk::new();
     let disk = small_log(&key_disk);
     disk.power_cut();
     let expected = read_all_groups(&open(&disk, &key_disk).0);
-    for block in [1, 2] {
-        let path = segment_path(Path::new("/log"), 1);
-        // Pad the documented bytes with zeros, because the documentation omits the segment's unused
-        // preallocated space.
-        let mut bytes = documented_bytes(block);
-        bytes.resize(16 << 10, 0);
-        let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
-        let (log, report) = open(&disk, &key_disk);
-        assert!(report.corruptions.is_empty() && report.torn_write.is_none(), "{report:?}");
-        assert_eq!(read_all_groups(&log), expected);
-        assert_eq!(log.group(GroupId(5)).last, Some(LogPosition { term: 3, index: 2 }));
-    }
+    let path = segment_path(Path::new("/log"), 1);
+    // Pad the documented bytes with zeros, because the documentation omits the segment's unused
+    // preallocated space.
+    let mut bytes = documented_bytes();
+    bytes.resize(16 << 10, 0);
+    let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
+    let (log, report) = open(&disk, &key_disk);
+    assert!(report.corruptions.is_empty() && report.torn_write.is_none(), "{report:?}");
+    assert_eq!(read_all_groups(&log), expected);
+    assert_eq!(log.group(GroupId(5)).last, Some(LogPosition { term: 3, index: 2 }));
 }
 
 #[test]
@@ -145,9 +142,9 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
 }
 
 #[test]
-fn checksum_seed_depends_on_salt_since_version_2() {
-    let header = |version, salt| SegmentHeader {
-        version,
+fn checksum_seed_depends_on_salt() {
+    let header = |salt| SegmentHeader {
+        version: 2,
         allocated_bytes: 0,
         sequence: 1,
         epoch: 1,
@@ -156,9 +153,7 @@ fn checksum_seed_depends_on_salt_since_version_2() {
         previous_crc: 0,
         initial_bytes: 120,
     };
-    assert_ne!(header(2, 1).seed(), header(2, 2).seed());
-    assert_eq!(header(1, 1).seed(), 0x4867_4bc7, "version 1 should use a constant seed");
-    assert_eq!(header(1, 2).seed(), 0x4867_4bc7);
+    assert_ne!(header(1).seed(), header(2).seed());
 }
 
 fn contains(bytes: &[u8], text: &[u8]) -> bool {
