@@ -120,8 +120,8 @@ pub(super) fn create_scratch_dir(parent: Option<&Path>) -> Result<TempDir, ExitE
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Opens a backup for reading. The blob store is `None` if the backup has no `blobs/` directory, as
-/// in earlier releases.
+/// Opens a backup for reading. The blob store is `None` if the backup has no `blobs/` directory.
+/// Object stores and some archive tools do not keep empty directories.
 pub(super) fn open(
     dir: &Path,
     keys_dir: Option<&Path>,

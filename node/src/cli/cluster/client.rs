@@ -46,9 +46,6 @@ enum EndpointError {
     /// No `heliograph dev` cluster is running in the directory given by `--data-dir`.
     #[error("`heliograph dev` is not running in {0}: start it, or specify a cluster with --url")]
     DevNotRunning(PathBuf),
-    /// The running `heliograph dev` is an earlier release that has no admin API.
-    #[error("the `heliograph dev` cluster in {0} has no admin port: restart it with this release")]
-    DevTooOld(PathBuf),
     /// The command line does not say which cluster to connect to, and the default admin token file
     /// is missing or inaccessible.
     #[error(
@@ -561,11 +558,5 @@ fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, PathBuf), ExitError> {
             EndpointError::DevNotRunning(dir.to_owned()),
         ));
     };
-    let urls: Vec<String> = cluster.nodes.into_iter().filter_map(|node| node.admin_url).collect();
-    match cluster.admin_token_file {
-        Some(token) if !urls.is_empty() => Ok((urls, token)),
-        _ => {
-            Err(ExitError::new(ExitReason::Configuration, EndpointError::DevTooOld(dir.to_owned())))
-        }
-    }
+    Ok((cluster.nodes.into_iter().map(|node| node.admin_url).collect(), cluster.admin_token_file))
 }

@@ -117,22 +117,9 @@ struct DevState {
 struct DevNodeState {
     id: u16,
     peer_port: u16,
-    /// The admin API port. This port and the MQTT and Mosaic ports are `None` in files from earlier
-    /// releases.
-    #[serde(default)]
-    admin_port: Option<u16>,
-    #[serde(default)]
-    mqtt_port: Option<u16>,
-    #[serde(default)]
-    mosaic_port: Option<u16>,
-}
-
-impl DevNodeState {
-    /// Returns the ports that `heliograph dev` chose for this node: the peer, admin, MQTT and
-    /// Mosaic ports.
-    fn ports(&self) -> [Option<u16>; 4] {
-        [Some(self.peer_port), self.admin_port, self.mqtt_port, self.mosaic_port]
-    }
+    admin_port: u16,
+    mqtt_port: u16,
+    mosaic_port: u16,
 }
 
 /// The listen addresses and file paths of one node in a `heliograph dev` cluster.
@@ -227,9 +214,9 @@ impl DevLayout {
             id: node.id,
             peer: (Ipv4Addr::LOCALHOST, node.peer_port).into(),
             http: (Ipv4Addr::LOCALHOST, http_port).into(),
-            admin: (Ipv4Addr::LOCALHOST, node.admin_port.unwrap_or_default()).into(),
-            mqtt: (Ipv4Addr::LOCALHOST, node.mqtt_port.unwrap_or_default()).into(),
-            mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port.unwrap_or_default()).into(),
+            admin: (Ipv4Addr::LOCALHOST, node.admin_port).into(),
+            mqtt: (Ipv4Addr::LOCALHOST, node.mqtt_port).into(),
+            mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port).into(),
             dir: dir.join(format!("node-{}", node.id)),
         });
         let layout = Self { nodes: nodes.collect(), cluster_id: state.cluster_id, dir };
@@ -389,16 +376,12 @@ fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
     let path = dir.join(STATE_FILE);
     match fs::read(&path) {
         Ok(bytes) => {
-            let mut state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
+            let state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
             if state.nodes.len() != usize::from(count) {
                 let found = state.nodes.len();
                 let error =
                     LayoutError::NodeCountMismatch { dir: dir.to_owned(), found, requested: count };
                 return Err(ExitError::new(ExitReason::Configuration, error));
-            }
-            if state.nodes.iter().any(|node| node.ports().contains(&None)) {
-                assign_missing_ports(&mut state).or_exit(ExitReason::DataDirectory)?;
-                save_state(&path, &state)?;
             }
             Ok(state)
         }
@@ -418,22 +401,6 @@ fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
     fs_util::write_atomic(path, &json, FileMode::Public)
         .with_context(|| format!("cannot write {}", path.display()))
         .or_exit(ExitReason::DataDirectory)
-}
-
-/// Assigns the ports that are missing from a `dev.json` written by an earlier release.
-fn assign_missing_ports(state: &mut DevState) -> Result<(), LayoutError> {
-    let count = u16::try_from(state.nodes.len()).unwrap_or(u16::MAX);
-    let assigned: Vec<u16> = state.nodes.iter().flat_map(DevNodeState::ports).flatten().collect();
-    // Pick more free ports than are missing, and skip those that a node already has. While the
-    // nodes are stopped, their ports appear to be free.
-    let picked = ports::pick_free(count.saturating_mul(5)).ok_or(LayoutError::NoFreePort)?;
-    let mut ports = picked.into_iter().filter(|port| !assigned.contains(port));
-    for node in &mut state.nodes {
-        node.admin_port = node.admin_port.or_else(|| ports.next());
-        node.mqtt_port = node.mqtt_port.or_else(|| ports.next());
-        node.mosaic_port = node.mosaic_port.or_else(|| ports.next());
-    }
-    Ok(())
 }
 
 fn parse_state(path: &Path, bytes: &[u8]) -> Result<DevState, LayoutError> {
@@ -460,9 +427,9 @@ fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
     let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
         id,
         peer_port: ports[0],
-        admin_port: Some(ports[1]),
-        mqtt_port: Some(ports[2]),
-        mosaic_port: Some(ports[3]),
+        admin_port: ports[1],
+        mqtt_port: ports[2],
+        mosaic_port: ports[3],
     });
     Ok(DevState {
         format: FORMAT_VERSION,
@@ -538,30 +505,16 @@ mod tests {
     }
 
     #[test]
-    fn missing_ports_are_assigned_and_persisted() {
+    fn ports_and_admin_token_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let first = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
-        let path = dir.path().join(STATE_FILE);
-        let mut state: serde_json::Value =
-            serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        for node in state["nodes"].as_array_mut().unwrap() {
-            for name in ["admin_port", "mqtt_port", "mosaic_port"] {
-                node.as_object_mut().unwrap().remove(name).unwrap();
-            }
-        }
-        fs::write(&path, state.to_string()).unwrap();
+        let token = fs::read_to_string(first.token_path()).unwrap();
         let second = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
-        let third = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
         let ports = |layout: &DevLayout| -> Vec<_> {
             layout.nodes.iter().flat_map(|node| [node.admin, node.mqtt, node.mosaic]).collect()
         };
-        assert_eq!(ports(&second), ports(&third));
-        for node in &second.nodes {
-            assert!(node.admin.port() > 0 && node.mqtt.port() > 0 && node.mosaic.port() > 0);
-            assert!(first.nodes.iter().all(|other| other.peer.port() != node.admin.port()));
-        }
-        let token = fs::read_to_string(first.token_path()).unwrap();
-        assert_eq!(token, fs::read_to_string(third.token_path()).unwrap());
+        assert_eq!(ports(&first), ports(&second));
+        assert_eq!(token, fs::read_to_string(second.token_path()).unwrap());
         assert_eq!(token.trim().len(), 64);
     }
 

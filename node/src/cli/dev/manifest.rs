@@ -11,12 +11,11 @@ use serde::Deserialize;
 
 use super::layout::MANIFEST_FILE;
 
-/// A description of a running `dev` cluster. Fields that earlier releases did not write are
-/// optional.
+/// A description of a running `dev` cluster.
 #[derive(Deserialize)]
 pub(crate) struct DevManifest {
     /// The path of the admin token file.
-    pub(crate) admin_token_file: Option<PathBuf>,
+    pub(crate) admin_token_file: PathBuf,
     /// The public key of the Mosaic server.
     pub(crate) mosaic_key: Option<String>,
     /// The nodes of the cluster.
@@ -29,11 +28,11 @@ pub(crate) struct DevManifestNode {
     /// The URL at which this node serves the HTTP API for clients.
     pub(crate) http_url: String,
     /// The URL of the admin API.
-    pub(crate) admin_url: Option<String>,
+    pub(crate) admin_url: String,
     /// The MQTT URL for Meshtastic radios.
-    pub(crate) mqtt_url: Option<String>,
+    pub(crate) mqtt_url: String,
     /// The URL for Mosaic clients.
-    pub(crate) mosaic_url: Option<String>,
+    pub(crate) mosaic_url: String,
 }
 
 /// Reads `cluster.json`, which describes the nodes that `heliograph dev` is running in `dir`.

@@ -53,7 +53,7 @@ fn server_endpoints(args: &ServerArgs) -> Result<(Vec<String>, PublicKey), ExitE
     let dir = &args.data_dir;
     let manifest = dev::read_manifest(dir).or_exit(ExitReason::Configuration)?;
     let endpoints = manifest.and_then(|cluster| {
-        let urls = cluster.nodes.into_iter().filter_map(|node| node.mosaic_url).collect();
+        let urls = cluster.nodes.into_iter().map(|node| node.mosaic_url).collect();
         Some((urls, cluster.mosaic_key?.parse().ok()?))
     });
     let missing = || {

@@ -29,12 +29,6 @@ enum SetupError {
          node with --url"
     )]
     DevNotRunning(PathBuf),
-    /// The running `heliograph dev` is an earlier release that has no MQTT listener.
-    #[error(
-        "the `heliograph dev` cluster in {0} does not support radios: restart it with this \
-         release"
-    )]
-    DevTooOld(PathBuf),
     /// The simulated radio's key file does not contain 32 bytes in hexadecimal.
     #[error("{0} is not a valid radio key: remove it to generate a new key")]
     InvalidKeyFile(PathBuf),
@@ -76,14 +70,7 @@ fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, Option<String>), ExitE
         ));
     };
     let http_url = cluster.nodes.first().map(|node| node.http_url.clone());
-    let urls: Vec<String> = cluster.nodes.into_iter().filter_map(|node| node.mqtt_url).collect();
-    if urls.is_empty() {
-        return Err(ExitError::new(
-            ExitReason::Configuration,
-            SetupError::DevTooOld(dir.to_owned()),
-        ));
-    }
-    Ok((urls, http_url))
+    Ok((cluster.nodes.into_iter().map(|node| node.mqtt_url).collect(), http_url))
 }
 
 /// Loads the secret from which radio identities are derived, generating it on first use.
@@ -142,19 +129,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = setup(dir.path(), &[]).err().unwrap();
         assert!(error.to_string().contains("start it in another terminal"), "{error}");
-        let write = |nodes: &str| {
-            fs::write(
-                dir.path().join("cluster.json"),
-                format!(r#"{{"nodes":[{nodes}],"more":1}}"#),
-            )
-            .unwrap();
-        };
-        write(r#"{"http_url":"http://a"}"#);
-        let error = setup(dir.path(), &[]).err().unwrap();
-        assert!(error.to_string().contains("restart it with this release"), "{error}");
-        write(
-            r#"{"http_url":"http://a","mqtt_url":"mqtt://a"},{"http_url":"http://b","mqtt_url":"mqtt://b"}"#,
-        );
+        let nodes = ["a", "b"].map(|host| {
+            serde_json::json!({
+                "http_url": format!("http://{host}"), "mqtt_url": format!("mqtt://{host}"),
+                "admin_url": "", "mosaic_url": "",
+            })
+        });
+        let manifest = serde_json::json!({ "admin_token_file": "", "nodes": nodes, "more": 1 });
+        fs::write(dir.path().join("cluster.json"), manifest.to_string()).unwrap();
         let first = setup(dir.path(), &[]).unwrap();
         assert_eq!(first.mqtt_urls, ["mqtt://a", "mqtt://b"]);
         assert_eq!(first.http_url.as_deref(), Some("http://a"));
