@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::UNIX_EPOCH};
 
+use askama::Template;
 use bytes::Bytes;
 use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
-use heliograph_server::{HttpResponse, Problem, RequestContext, codes, escape_html, page_response};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, page_response};
 
 use crate::{
     blocklist::Blocklist,
@@ -41,13 +42,26 @@ const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
     ("uk", ["Опубліковано", "Старіші", "Відповіді", "Тут нічого читати."]),
 ];
 
-/// A builder for one HTML page.
-struct PageBuilder {
+/// A user's records, or one record with its replies.
+#[derive(Template)]
+#[template(path = "page.html")]
+struct Page {
     language: &'static str,
     labels: [&'static str; 4],
-    body: String,
-    /// The author of all records on the page, if this is a user's page.
-    author: Option<PublicKey>,
+    /// The user that the URL names, or the author of `focus`.
+    author: PublicKey,
+    /// The record that the URL names. `None` on a user's page.
+    focus: Option<RecordView>,
+    /// The user's records, or the replies to `focus`.
+    records: Vec<RecordView>,
+}
+
+impl Page {
+    /// Returns the `until` parameter of the link to older records, if a user's page is full.
+    fn older_until(&self) -> Option<u64> {
+        let last = self.records.get(RECORDS_PER_PAGE - 1).filter(|_| self.focus.is_none())?;
+        Some(last.timestamp.0.saturating_sub(1))
+    }
 }
 
 /// Renders public records as HTML pages.
@@ -90,22 +104,24 @@ impl PageService {
             .iter()
             .find(|(code, _)| *code == language)
             .expect("the preferred language is one of TRANSLATIONS");
-        let mut page = PageBuilder { language, labels: *labels, body: String::new(), author: None };
         let key = ctx.path_param("key").unwrap_or_default();
-        let author = if let Ok(user) = key.parse() {
-            page.author = Some(user);
+        let (author, focus, elements) = if let Ok(user) = key.parse() {
             let until = ctx.query_param("until").and_then(|until| until.parse().ok());
-            self.render_user_page(ctx, &mut page, user, until.map(Timestamp)).await?;
-            user
+            let mut elements = vec![FilterElement::Authors(vec![user])];
+            elements.extend(until.map(Timestamp).map(FilterElement::Until));
+            (user, None, elements)
         } else {
-            let record = key.parse().map_err(|_| codes::NOT_FOUND)?;
-            self.render_record_page(ctx, &mut page, &record).await?
+            let reference = key.parse().map_err(|_| codes::NOT_FOUND)?;
+            let record = self.load_public_post(ctx, &reference).await?;
+            // A reply has one tag for its direct parent and one for the first record of its thread.
+            // Search for replies that name this record in either tag.
+            let parent = (record.kind(), &record.id());
+            let replies = FilterElement::IncludedTags(Tag::reply(parent, parent).into());
+            (record.author(), Some(RecordView::from_record(&record)), vec![replies])
         };
-        Ok(page_response(
-            "text/html; charset=utf-8",
-            CONTENT_SECURITY_POLICY,
-            page.finish(&author).into(),
-        ))
+        let records = self.load_public_posts(ctx, &elements).await?;
+        let html = Page { language, labels: *labels, author, focus, records }.to_string();
+        Ok(page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into()))
     }
 
     /// Serves the stylesheet of the HTML pages.
@@ -120,34 +136,12 @@ impl PageService {
         ))
     }
 
-    async fn render_user_page(
+    /// Returns the record if it is public text.
+    async fn load_public_post(
         &self,
         ctx: &RequestContext,
-        page: &mut PageBuilder,
-        user: PublicKey,
-        until: Option<Timestamp>,
-    ) -> Result<(), Problem> {
-        let until = until.map(FilterElement::Until);
-        let elements: Vec<_> =
-            [FilterElement::Authors(vec![user])].into_iter().chain(until).collect();
-        let records = self.load_public_posts(ctx, &elements).await?;
-        if let Some(last) = records.get(RECORDS_PER_PAGE - 1) {
-            let (older, until) = (page.labels[1], last.timestamp.0.saturating_sub(1));
-            page.render_list(&records);
-            page.body += &format!("<nav><a href=\"{user}?until={until}\">{older}</a></nav>");
-        } else {
-            page.render_list(&records);
-        }
-        Ok(())
-    }
-
-    /// Renders a record and its replies, and returns the record's author.
-    async fn render_record_page(
-        &self,
-        ctx: &RequestContext,
-        page: &mut PageBuilder,
         reference: &Reference,
-    ) -> Result<PublicKey, Problem> {
+    ) -> Result<Record, Problem> {
         let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
         self.read_limiter.charge_index_lookup(&client_addr)?;
         let positions = self.records.resolve_reference(reference).await?;
@@ -158,22 +152,7 @@ impl PageService {
         {
             return Err(codes::NOT_FOUND.into());
         }
-        let record = stored.record;
-        // A reply has one tag for its direct parent and one for the first record of its thread.
-        // Search for replies that name this record in either tag.
-        let parent = (record.kind(), &record.id());
-        let tags = Tag::reply(parent, parent);
-        let replies =
-            self.load_public_posts(ctx, &[FilterElement::IncludedTags(tags.into())]).await?;
-        page.render_list(&[RecordView {
-            is_highlighted: true,
-            ..RecordView::from_record(&record)
-        }]);
-        if !replies.is_empty() {
-            page.body += &format!("<h2>{}</h2>", page.labels[2]);
-            page.render_list(&replies);
-        }
-        Ok(record.author())
+        Ok(stored.record)
     }
 
     /// Returns the newest public text records that match the filter elements.
@@ -214,8 +193,6 @@ struct RecordView {
     author: PublicKey,
     timestamp: Timestamp,
     text: String,
-    /// Whether this is the record that the page's URL names.
-    is_highlighted: bool,
 }
 
 impl RecordView {
@@ -225,7 +202,15 @@ impl RecordView {
         let text: String =
             String::from_utf8_lossy(prefix).chars().take(MAX_PREVIEW_CHARS).collect();
         let (id, author, timestamp) = (record.id(), record.author(), record.timestamp());
-        Self { id, author, timestamp, text: escape_html(&text), is_highlighted: false }
+        Self { id, author, timestamp, text }
+    }
+
+    /// Returns the record's time as `YYYY-MM-DD HH:MM UTC`.
+    fn time(&self) -> String {
+        let time = UNIX_EPOCH + self.timestamp.to_unix();
+        let text = humantime::format_rfc3339_seconds(time).to_string();
+        let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);
+        format!("{} UTC", minutes.replace('T', " "))
     }
 }
 
@@ -233,52 +218,7 @@ fn is_plain_text(record: &Record) -> bool {
     record.kind().is_printable() && !record.is_compressed()
 }
 
-impl PageBuilder {
-    fn render_list(&mut self, records: &[RecordView]) {
-        if records.is_empty() {
-            self.body += &format!("<p class=\"empty\">{}</p>", self.labels[3]);
-            return;
-        }
-        self.body += "<ol class=\"records\">";
-        for RecordView { id, author, timestamp, text, is_highlighted } in records {
-            let class = if *is_highlighted { " class=\"highlighted\"" } else { "" };
-            let time = format_time(*timestamp);
-            let byline = match self.author {
-                Some(page_author) if page_author == *author => String::new(),
-                _ => format!("<a href=\"{author}\">{}</a> ", abbreviate_key(author)),
-            };
-            self.body += &format!(
-                "<li{class}><p>{text}</p><footer>{byline}<a href=\"{id}\"><time>{time}</time></a>\
-                 </footer></li>"
-            );
-        }
-        self.body += "</ol>";
-    }
-
-    fn finish(self, author: &PublicKey) -> String {
-        let Self { language, labels: [byline, ..], body, .. } = self;
-        let short_author = abbreviate_key(author);
-        format!(
-            "<!doctype html><html lang=\"{language}\"><head><meta charset=\"utf-8\">\
-             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-             <meta name=\"color-scheme\" content=\"light dark\"><title>{short_author}</title>\
-             <link rel=\"icon\" href=\"../page/icon.svg\" type=\"image/svg+xml\">\
-             <link rel=\"stylesheet\" href=\"../page/style.css\">\
-             <link rel=\"stylesheet\" href=\"style.css\"></head><body><main><header><p>{byline}</p>\
-             <h1><a href=\"{author}\">{short_author}</a></h1><code>{author}</code></header>{body}</main>\
-             </body></html>"
-        )
-    }
-}
-
 /// Returns the first characters of a public key, followed by an ellipsis.
 fn abbreviate_key(author: &PublicKey) -> String {
     format!("{}…", &author.to_string()[..SHORT_KEY_CHARS])
-}
-
-/// Formats a timestamp as `YYYY-MM-DD HH:MM UTC`.
-fn format_time(timestamp: Timestamp) -> String {
-    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + timestamp.to_unix()).to_string();
-    let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);
-    format!("{} UTC", minutes.replace('T', " "))
 }

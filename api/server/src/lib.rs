@@ -94,7 +94,7 @@ pub use health::HealthFrontend;
 pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
 pub use http::{
     bearer::bearer_token,
-    html::{escape_html, page_response},
+    html::page_response,
     json_numbers::exact_integer,
     request_context::RequestContext,
     router::AuditEvent,

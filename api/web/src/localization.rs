@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use askama::Template;
 use bytes::Bytes;
-use heliograph_server::escape_html;
 use serde_json::json;
 
 use crate::{OperatorInfo, OperatorInfoError, assets};
@@ -18,9 +18,38 @@ const TRANSLATIONS: [(&str, &str); 5] = [
 ];
 /// The page title if the operator has not configured a name.
 const DEFAULT_NAME: &str = "Heliograph";
-const INDEX_TEMPLATE: &str = include_str!("../files/index.html");
-const MESSAGES_TEMPLATE: &str = include_str!("../files/messages/index.html");
 const SERVICE_WORKER_JS: &str = include_str!("../files/worker.js");
+
+/// The values that the page templates use.
+struct PageValues<'a> {
+    language: &'static str,
+    name: &'a str,
+    texts: &'a BTreeMap<String, String>,
+    /// The translations for scripts. `<` is escaped, so that they cannot close the `<script>`
+    /// element.
+    translations_json: String,
+    operator: &'a OperatorInfo,
+    operator_html: String,
+    mesh_enabled: bool,
+}
+
+impl PageValues<'_> {
+    fn text(&self, key: &str) -> &str {
+        &self.texts[key]
+    }
+}
+
+#[derive(Template)]
+#[template(path = "index.html")]
+struct IndexPage<'a> {
+    page: &'a PageValues<'a>,
+}
+
+#[derive(Template)]
+#[template(path = "messages.html")]
+struct MessagesPage<'a> {
+    page: &'a PageValues<'a>,
+}
 
 /// The rendered files of the web app for one language.
 #[derive(Debug)]
@@ -53,22 +82,15 @@ impl LocalizedPage {
     ) -> Result<Self, OperatorInfoError> {
         let texts = parse_translations(file);
         let name = operator.name.as_deref().unwrap_or(DEFAULT_NAME);
-        let variables = BTreeMap::from([
-            ("language_code", language.to_owned()),
-            ("name", escape_html(name)),
-            ("language_links", language_links(language)),
-            // Escape `<` so that a translation cannot close the `<script>` element.
-            ("translations", file.replace('<', "\\u003c")),
-            ("operator", operator.render_html(&texts["contact"], &texts["terms"])?),
-            ("map_tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
-            ("map_credit", escape_html(operator.map_attribution.as_deref().unwrap_or_default())),
-            (
-                "messaging_section",
-                if mesh_enabled { messaging_section(language, &texts) } else { String::new() },
-            ),
-        ]);
-        let value =
-            |key: &str| variables.get(key).cloned().unwrap_or_else(|| escape_html(&texts[key]));
+        let values = PageValues {
+            language,
+            name,
+            texts: &texts,
+            translations_json: file.replace('<', "\\u003c"),
+            operator,
+            operator_html: operator.render_html(&texts["contact"], &texts["terms"])?,
+            mesh_enabled,
+        };
         let manifest = json!({
             "id": "heliograph",
             "name": name,
@@ -90,8 +112,8 @@ impl LocalizedPage {
         let page = json!({ "name": name, "notification": texts["notification"], "files": files });
         Ok(Self {
             language,
-            index: render_template(INDEX_TEMPLATE, value).into(),
-            messages: render_template(MESSAGES_TEMPLATE, value).into(),
+            index: IndexPage { page: &values }.to_string().into(),
+            messages: MessagesPage { page: &values }.to_string().into(),
             manifest: manifest.to_string().into(),
             service_worker: format!("const page = {page};\n{SERVICE_WORKER_JS}").into(),
         })
@@ -102,40 +124,9 @@ fn parse_translations(file: &str) -> BTreeMap<String, String> {
     serde_json::from_str(file).expect("a test checks that all translation files are valid")
 }
 
-/// Returns an HTML `data-*` attribute, or an empty string if there is no value.
-fn data_attribute(name: &str, value: Option<&str>) -> String {
-    value.map(|value| format!(" data-{name}=\"{}\"", escape_html(value))).unwrap_or_default()
-}
-
-/// Renders the home page section that links to the messaging page.
-fn messaging_section(language: &str, texts: &BTreeMap<String, String>) -> String {
-    let [title, text] =
-        ["messages_title", "messages_description"].map(|key| escape_html(&texts[key]));
-    let link = format!("<a href=\"messages?language={language}\">{title}</a>");
-    format!("<section><h2>{link}</h2><p>{text}</p></section>")
-}
-
-/// Renders a link to each translation, labeled with the language's native name.
-fn language_links(current: &str) -> String {
-    let link = |(language, file): &(&str, &str)| {
-        let is_current = if *language == current { " aria-current=\"true\"" } else { "" };
-        let name = &parse_translations(file)["language"];
-        format!(
-            "<a href=\"?language={language}\" lang=\"{language}\" hreflang=\"{language}\"{is_current}>{name}</a>"
-        )
-    };
-    TRANSLATIONS.iter().map(link).collect::<Vec<_>>().join(" ")
-}
-
-/// Replaces each `{{key}}` placeholder in `template` with `value(key)`.
-fn render_template(template: &str, value: impl Fn(&str) -> String) -> String {
-    let mut segments = template.split("{{");
-    let mut output = segments.next().unwrap_or_default().to_owned();
-    for (key, rest) in segments.filter_map(|segment| segment.split_once("}}")) {
-        output += &value(key);
-        output += rest;
-    }
-    output
+/// Returns the code and the native name of each language.
+fn languages() -> [(&'static str, String); TRANSLATIONS.len()] {
+    TRANSLATIONS.map(|(code, file)| (code, parse_translations(file)["language"].clone()))
 }
 
 #[cfg(test)]
@@ -143,6 +134,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    const TEMPLATES: [&str; 4] = [
+        include_str!("../templates/index.html"),
+        include_str!("../templates/messages.html"),
+        include_str!("../templates/languages.html"),
+        include_str!("../templates/operator.html"),
+    ];
 
     fn render_pages(operator: &OperatorInfo) -> Vec<LocalizedPage> {
         LocalizedPage::render_all(operator, true).unwrap()
@@ -159,28 +157,13 @@ mod tests {
 
     #[test]
     fn every_language_has_exactly_used_keys_and_placeholders() {
-        let variables = [
-            "language_code",
-            "name",
-            "language_links",
-            "translations",
-            "operator",
-            "map_tiles",
-            "map_credit",
-            "messaging_section",
-        ];
         let rust_keys = ["language", "contact", "terms", "notification"];
         let scripts = assets(true).filter(|(name, ..)| name.ends_with(".js"));
         let scripts: Vec<_> =
             scripts.map(|(.., file)| std::str::from_utf8(file).unwrap()).collect();
         let script_keys = scripts.iter().flat_map(|script| between(script, "translate(\"", '"'));
-        let template_keys = [INDEX_TEMPLATE, MESSAGES_TEMPLATE]
-            .into_iter()
-            .flat_map(|page| between(page, "{{", '}'));
-        let used = template_keys
-            .filter(|key| !variables.contains(key))
-            .chain(script_keys)
-            .chain(rust_keys);
+        let template_keys = TEMPLATES.iter().flat_map(|page| between(page, "page.text(\"", '"'));
+        let used = template_keys.chain(script_keys).chain(rust_keys);
         let used: BTreeSet<&str> = used.collect();
         assert!(used.len() > 40, "{used:?}");
         let english = parse_translations(TRANSLATIONS[0].1);
@@ -200,10 +183,31 @@ mod tests {
 
     #[test]
     fn templates_contain_no_hardcoded_text() {
-        let pages = [INDEX_TEMPLATE, MESSAGES_TEMPLATE].into_iter();
-        for segment in pages.flat_map(|page| between(page, ">", '<')).map(str::trim) {
-            let is_text = |text: &str| text.contains(char::is_alphabetic);
-            assert!(!is_text(&render_template(segment, |_| String::new())), "{segment}");
+        for segment in TEMPLATES.iter().flat_map(|page| between(page, ">", '<')) {
+            // Text is outside the braces of template expressions and statements.
+            let mut outside = segment.split('{').filter_map(|part| part.rsplit('}').next());
+            assert!(!outside.any(|text| text.contains(char::is_alphabetic)), "{segment}");
+        }
+    }
+
+    #[test]
+    fn hostile_operator_details_cannot_add_markup() {
+        let hostile = "'\"><script>alert(1)</script>";
+        let url = format!("https://a.org/{{z}}/{{x}}/{{y}}{hostile}");
+        for terms in [hostile, &url] {
+            let operator = OperatorInfo {
+                name: Some(hostile.to_owned()),
+                contact: Some(url.clone()),
+                terms: Some(terms.to_owned()),
+                map_tiles: Some(url.clone()),
+                map_attribution: Some(hostile.to_owned()),
+            };
+            let page = render_pages(&operator).remove(0);
+            for (html, uses) in [(text(&page.index), 5), (text(&page.messages), 3)] {
+                let escaped = "&#39;&#34;&#62;&#60;script&#62;alert(1)&#60;/script&#62;";
+                assert_eq!(html.matches(escaped).count(), uses, "{html}");
+                assert_eq!(html.matches("alert(1)").count(), uses, "{html}");
+            }
         }
     }
 
@@ -223,7 +227,7 @@ mod tests {
         let name = Some("Sun & <Sons>".to_owned());
         let operator = OperatorInfo { name, ..OperatorInfo::default() };
         for page in render_pages(&operator) {
-            assert!(text(&page.index).contains("<h1>Sun &amp; &lt;Sons&gt;</h1>"));
+            assert!(text(&page.index).contains("<h1>Sun &#38; &#60;Sons&#62;</h1>"));
             let manifest: serde_json::Value = serde_json::from_slice(&page.manifest).unwrap();
             assert_eq!(manifest["name"], "Sun & <Sons>");
         }

@@ -1,8 +1,7 @@
 //! Information about the relay's operator that the web app displays.
 
+use askama::Template;
 use serde::{Deserialize, Serialize};
-
-use heliograph_server::escape_html;
 
 /// Optional operator details and map settings for the web app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -35,6 +34,18 @@ pub enum OperatorInfoError {
     InvalidMapTiles,
 }
 
+/// The operator's section of the home page.
+#[derive(Template)]
+#[template(path = "operator.html")]
+struct OperatorSection<'a> {
+    /// The target and the text of the contact link.
+    contact: Option<(String, &'a str)>,
+    /// The translated text before and after the contact link.
+    contact_label: (&'a str, &'a str),
+    terms: Option<&'a str>,
+    terms_label: &'a str,
+}
+
 impl OperatorInfo {
     /// Renders the operator's section of the page. `contact` is a translated text with an
     /// `{address}` placeholder, and `terms` is the translated label for the terms.
@@ -43,24 +54,19 @@ impl OperatorInfo {
         contact: &str,
         terms: &str,
     ) -> Result<String, OperatorInfoError> {
-        let mut html = String::new();
-        if let Some(address) = &self.contact {
-            let href = match address {
-                url if is_https_url(url) => url.clone(),
-                address if is_email(address) => format!("mailto:{address}"),
-                _ => return Err(OperatorInfoError::InvalidContact),
-            };
-            let address = link(&href, address);
-            html += &format!("<p>{}</p>", contact.replace("{address}", &address));
-        }
-        html += &match &self.terms {
-            Some(url) if is_https_url(url) => format!("<p>{}</p>", link(url, terms)),
-            Some(text) => {
-                format!("<details><summary>{terms}</summary><p>{}</p></details>", escape_html(text))
-            }
-            None => String::new(),
+        let link = match self.contact.as_deref() {
+            Some(url) if is_https_url(url) => Some((url.to_owned(), url)),
+            Some(address) if is_email(address) => Some((format!("mailto:{address}"), address)),
+            Some(_) => return Err(OperatorInfoError::InvalidContact),
+            None => None,
         };
-        Ok(html)
+        let section = OperatorSection {
+            contact: link,
+            contact_label: contact.split_once("{address}").unwrap_or((contact, "")),
+            terms: self.terms.as_deref(),
+            terms_label: terms,
+        };
+        Ok(section.to_string())
     }
 
     /// Returns the scheme and host of the tile server, or `None` if no map is configured.
@@ -81,10 +87,6 @@ impl OperatorInfo {
             _ => Err(OperatorInfoError::InvalidMapTiles),
         }
     }
-}
-
-fn link(href: &str, text: &str) -> String {
-    format!("<a href=\"{}\">{}</a>", escape_html(href), escape_html(text))
 }
 
 fn is_https_url(text: &str) -> bool {
@@ -123,7 +125,7 @@ mod tests {
         assert!(
             render_html("https://a.org/?a&b", "")
                 .unwrap()
-                .contains("href=\"https://a.org/?a&amp;b\"")
+                .contains("href=\"https://a.org/?a&#38;b\"")
         );
         for invalid in
             ["a", "@a.org", "a@b@c", "a@b?cc=c@d", "javascript:a@b", "http://a", "https://"]
@@ -162,6 +164,6 @@ mod tests {
         let url = "<p><a href=\"https://a.org/terms\">Terms</a></p>";
         assert_eq!(render_html("", "https://a.org/terms").as_deref(), Ok(url));
         let text = render_html("", "Be kind. <script> https://a.org").unwrap();
-        assert!(text.contains("<p>Be kind. &lt;script&gt; https://a.org</p>"), "{text}");
+        assert!(text.contains("<p>Be kind. &#60;script&#62; https://a.org</p>"), "{text}");
     }
 }

@@ -119,7 +119,7 @@ async fn html_pages_show_only_public_records_and_replies() {
     let reply = RecordDraft { kind: Kind::REPLY_COMMENT, tags: &tags, ..draft(&other, 3, b"Hi!") };
     publish(&connection, &reply, &other).await;
     let author_page = get_page(&node, &format!("/mosaic/{}", author.public_key())).await;
-    assert!(author_page.contains("<p>&lt;b&gt;Hello&lt;/b&gt;</p>"), "{author_page}");
+    assert!(author_page.contains("<p>&#60;b&#62;Hello&#60;/b&#62;</p>"), "{author_page}");
     assert!(!author_page.contains("diary") && !author_page.contains("Hi!"), "{author_page}");
     let record_page = get_page(&node, &format!("/mosaic/{}?language=de", post.id())).await;
     assert!(record_page.contains("<h2>Antworten</h2>") && record_page.contains("<p>Hi!</p>"));
@@ -134,5 +134,26 @@ async fn html_pages_show_only_public_records_and_replies() {
     assert_eq!((count(&first), count(&older)), (50, 11));
     for unknown in ["mopub0", "x", &author_draft(9, b"").sign(&author).unwrap().id().to_string()] {
         assert!(get_page(&node, &format!("/mosaic/{unknown}")).await.starts_with("HTTP/1.1 404"));
+    }
+}
+
+#[tokio::test]
+async fn hostile_records_and_parameters_cannot_add_markup() {
+    const HOSTILE: &[u8] = b"</p>'\"><script>alert(1)</script>&lt;{{ author }}\xc0<!--";
+    const ESCAPED: &str = "<p>&#60;/p&#62;&#39;&#34;&#62;&#60;script&#62;alert(1)&#60;/script&#62;\
+                           &#38;lt;{{ author }}\u{fffd}&#60;!--</p>";
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(None).await;
+    let post = publish(&connection, &draft(&author, 1, HOSTILE), &author).await;
+    let tags = Tag::reply((post.kind(), &post.id()), (post.kind(), &post.id()));
+    let reply =
+        RecordDraft { kind: Kind::REPLY_COMMENT, tags: &tags, ..draft(&author, 2, HOSTILE) };
+    publish(&connection, &reply, &author).await;
+    let query = "language=%22%3E%3Cscript%3E&until=%22%3E%3Cscript%3E";
+    for key in [author.public_key().to_string(), post.id().to_string()] {
+        let page = get_page(&node, &format!("/mosaic/{key}?{query}")).await;
+        assert_eq!(page.matches(ESCAPED).count(), 2, "{page}");
+        assert!(!page.contains("<script") && page.contains("<html lang=\"en\">"), "{page}");
+        assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
     }
 }

@@ -53,12 +53,6 @@ pub fn page_response(
     response
 }
 
-/// Escapes `text` for use in HTML content or a double-quoted attribute.
-pub fn escape_html(text: &str) -> String {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    text.replace('"', "&quot;")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
