@@ -2,16 +2,17 @@
 
 use std::{future::Future, net::SocketAddr, sync::Arc};
 
+use axum::extract::State;
+use bytes::Bytes;
+use http::StatusCode;
+
 use crate::{
     ConnectionContext, CpuBudget, MetricSet, Security, Subnet,
     connection::stream::{Io, StreamHandler},
-    http::{
-        openapi::{OpenApiSpec, RenderedSpec},
-        router::Router,
-        routes::{DuplicateRegistration, Routes},
-    },
+    http::routes::{DuplicateRegistration, PortRoutes, Routes},
     listener::quic::{QuicConnection, QuicHandler},
     listener::tls::ALPN_HTTP1,
+    response::build::bytes_response,
 };
 
 /// One of a node's HTTP ports.
@@ -45,15 +46,14 @@ pub(crate) struct DedicatedQuicListener {
 /// The HTTP routes, protocol handlers and listeners that all frontends have registered.
 #[derive(Default)]
 pub(crate) struct Registrations {
-    pub(crate) client_routes: Router,
-    pub(crate) admin_routes: Router,
-    pub(crate) health_routes: Router,
+    pub(crate) client_routes: PortRoutes,
+    pub(crate) admin_routes: PortRoutes,
+    pub(crate) health_routes: PortRoutes,
     /// Stream handlers on the client port, keyed by ALPN protocol name (RFC 7301).
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     pub(crate) quic_handlers: Vec<(&'static str, QuicHandler)>,
     pub(crate) dedicated: Vec<DedicatedListener>,
     pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
-    pub(crate) openapi: OpenApiSpec,
     /// Percentage of the worker threads that each frontend with a CPU limit may use. Copied from
     /// [`crate::ListenerLimits::frontend_cpu_percent`].
     pub(crate) frontend_cpu_percent: u8,
@@ -100,13 +100,21 @@ impl ServerBuilder<'_> {
     pub fn routes(&mut self, port: Port) -> Routes<'_> {
         let Registrations { client_routes, admin_routes, health_routes, conflict, .. } =
             &mut *self.registrations;
-        let router = match port {
+        let routes = match port {
             Port::Client => client_routes,
             Port::Admin => admin_routes,
             Port::Health => health_routes,
         };
         let cpu = if port == Port::Client { self.cpu.clone() } else { CpuBudget::default() };
-        Routes { router, frontend: self.frontend, conflict, cpu, is_probe: false, is_public: false }
+        Routes {
+            port: routes,
+            frontend: self.frontend,
+            conflict,
+            cpu,
+            is_probe: false,
+            is_public: false,
+            alias: None,
+        }
     }
 
     /// Registers the frontend's metrics and initializes their series.
@@ -117,9 +125,7 @@ impl ServerBuilder<'_> {
     /// Merges a JSON fragment with `paths`, `components` and `tags` into the node's OpenAPI
     /// document.
     pub fn add_openapi(&mut self, fragment: &str) {
-        if let Err(resource) = self.registrations.openapi.add(fragment) {
-            self.record_conflict(resource);
-        }
+        self.registrations.client_routes.document.fragments.push(fragment.to_owned());
     }
 
     /// Serves TLS connections on the client port that negotiate `protocol` through ALPN.
@@ -201,10 +207,15 @@ impl ServerBuilder<'_> {
         });
     }
 
-    /// Registers `/openapi.json`, which serves the merged OpenAPI document of all frontends.
+    /// Serves the OpenAPI documents of the client port and the admin port at `/openapi.json`.
     pub(crate) fn serve_openapi(&mut self) {
-        let openapi = Arc::new(std::mem::take(&mut self.registrations.openapi).render());
-        self.routes(Port::Client).get("/openapi.json", "openapi", &openapi, RenderedSpec::serve);
+        let client = std::mem::take(&mut self.registrations.client_routes.document).render_client();
+        let admin = std::mem::take(&mut self.registrations.admin_routes.document).render_admin();
+        let serve = async |State(document): State<Bytes>| {
+            bytes_response(StatusCode::OK, "application/json", document)
+        };
+        self.routes(Port::Client).page("/openapi.json", "openapi", &client, serve);
+        self.routes(Port::Admin).page("/openapi.json", "openapi", &admin, serve);
     }
 
     fn record_conflict(&mut self, resource: String) {

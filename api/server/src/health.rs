@@ -5,16 +5,20 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use axum::{extract::State, response::IntoResponse};
 use heliograph_cluster_api::{Relay, admin::NO_CLIENT_CERTIFICATE};
-use http::{HeaderValue, Response, header};
+use http::{header, request::Parts};
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::{
-    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ResponseBody,
-    ServerBuilder, Subnet, codes,
-    connection::{drain::DrainController, readiness_probers::ProberId},
+    ClientContext, Frontend, FrontendContext, HttpResponse, Port, Problem, ServerBuilder, Subnet,
+    codes,
+    connection::{drain::DrainController, forwarded, readiness_probers::ProberId},
 };
+
+/// Number of `User-Agent` characters that are kept to identify a caller of `/readyz`. This is
+/// enough, because such callers send only a name and a version.
+const MAX_USER_AGENT_CHARS: usize = 64;
 
 /// The frontend that serves `/livez`, `/readyz` and `/metrics`.
 pub struct HealthFrontend {
@@ -46,15 +50,15 @@ impl Frontend for HealthFrontend {
         builder
             .routes(Port::Health)
             .probes()
-            .get("/livez", "livez", &state, HealthState::livez)
-            .get("/readyz", "readyz", &state, HealthState::readyz)
-            .get("/metrics", "metrics", &state, HealthState::metrics);
+            .page("/livez", "livez", &state, livez)
+            .page("/readyz", "readyz", &state, readyz)
+            .page("/metrics", "metrics", &state, metrics_page);
         builder
             .routes(Port::Client)
             .probes()
-            .get("/livez", "livez", &state, HealthState::livez)
-            .get("/readyz", "readyz", &state, HealthState::public_readyz)
-            .get("/metrics", "metrics", &state, HealthState::restricted_metrics);
+            .page("/livez", "livez", &state, livez)
+            .page("/readyz", "readyz", &state, public_readyz)
+            .page("/metrics", "metrics", &state, restricted_metrics);
     }
 }
 
@@ -65,25 +69,47 @@ struct HealthState {
     drain: Arc<DrainController>,
 }
 
+async fn livez() -> HttpResponse {
+    text_response("ok\n")
+}
+
+async fn readyz(
+    State(state): State<Arc<HealthState>>,
+    request: Parts,
+) -> Result<HttpResponse, Problem> {
+    state.report_readiness(Some(prober_id(&request)), excludes_certificate(&request))
+}
+
+/// Serves the readiness probe `/readyz` on the public client port.
+///
+/// The node tracks regular callers of `/readyz`, and delays its shutdown until they have seen that
+/// it is not ready. On this port, only trusted proxies and monitoring networks are tracked.
+/// Otherwise, any client could delay a restart or fill the table of tracked callers.
+async fn public_readyz(
+    State(state): State<Arc<HealthState>>,
+    client: ClientContext,
+    request: Parts,
+) -> Result<HttpResponse, Problem> {
+    let is_trusted = is_from(&request, &client.listener().trusted_proxies)
+        || is_from(&request, &state.monitoring_networks);
+    state.report_readiness(is_trusted.then(|| prober_id(&request)), excludes_certificate(&request))
+}
+
+async fn metrics_page(State(state): State<Arc<HealthState>>) -> HttpResponse {
+    text_response(state.metrics.render())
+}
+
+async fn restricted_metrics(
+    state: State<Arc<HealthState>>,
+    request: Parts,
+) -> Result<HttpResponse, Problem> {
+    match is_from(&request, &state.monitoring_networks) {
+        true => Ok(metrics_page(state).await),
+        false => Err(codes::ADDRESS_NOT_ALLOWED.into()),
+    }
+}
+
 impl HealthState {
-    async fn livez(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(text_response("ok\n"))
-    }
-
-    async fn readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.report_readiness(ctx.prober_id(), excludes_certificate(ctx))
-    }
-
-    /// Serves the readiness probe `/readyz` on the public client port.
-    ///
-    /// The node tracks regular callers of `/readyz`, and delays its shutdown until they have seen
-    /// that it is not ready. On this port, only trusted proxies and monitoring networks are
-    /// tracked. Otherwise, any client could delay a restart or fill the table of tracked callers.
-    async fn public_readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let is_trusted = ctx.is_from_proxy() || ctx.is_from(&self.monitoring_networks);
-        self.report_readiness(ctx.prober_id().filter(|_| is_trusted), excludes_certificate(ctx))
-    }
-
     fn report_readiness(
         &self,
         prober: Option<ProberId>,
@@ -103,31 +129,31 @@ impl HealthState {
             Some(reason) => Err(Problem::from(codes::NOT_READY).detail(reason)),
         }
     }
+}
 
-    async fn metrics(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(text_response(self.metrics.render()))
-    }
+/// Returns `true` if the client's IP address is known and is in one of `networks`.
+fn is_from(request: &Parts, networks: &[Subnet]) -> bool {
+    let client = ClientContext::of(&request.extensions);
+    forwarded::client_ip(&request.headers, client.peer_ip(), &client.listener().trusted_proxies)
+        .is_some_and(|address| Subnet::any_contains(networks, address))
+}
 
-    async fn restricted_metrics(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        match ctx.is_from(&self.monitoring_networks) {
-            true => self.metrics(ctx).await,
-            false => Err(codes::ADDRESS_NOT_ALLOWED.into()),
-        }
-    }
+/// Returns the peer address and user agent, which together identify a readiness prober.
+fn prober_id(request: &Parts) -> ProberId {
+    let user_agent = request.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
+    let user_agent = user_agent.unwrap_or_default().chars().take(MAX_USER_AGENT_CHARS).collect();
+    (ClientContext::of(&request.extensions).peer_ip(), user_agent)
 }
 
 /// Returns whether the request is `/readyz?exclude=certificate`.
 ///
 /// A load balancer that also carries ACME challenges must route to nodes that have no certificate
 /// yet, or the cluster would never get one.
-fn excludes_certificate(ctx: &RequestContext) -> bool {
-    let query = ctx.parts.uri.query().unwrap_or_default();
+fn excludes_certificate(request: &Parts) -> bool {
+    let query = request.uri.query().unwrap_or_default();
     query.split('&').any(|parameter| parameter == "exclude=certificate")
 }
 
-fn text_response(body: impl Into<Bytes>) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::from(body.into()));
-    let content_type = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
+fn text_response(body: impl IntoResponse) -> HttpResponse {
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], body).into_response()
 }

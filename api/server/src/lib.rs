@@ -10,27 +10,24 @@
 //! Serve a frontend with one route for an in-memory cluster, and send it a request.
 //!
 //! ```
-//! use std::sync::Arc;
-//!
 //! use heliograph_server::{
-//!     Frontend, FrontendContext, HttpResponse, ListenerConfig, Port, Problem, RequestContext,
-//!     Security, Server, ServerBuilder, ServerConfig, bytes_response,
+//!     Frontend, FrontendContext, ListenerConfig, Path, Port, Security, Server, ServerBuilder,
+//!     ServerConfig,
 //! };
-//! use http::StatusCode;
 //! use tokio::{
 //!     io::{AsyncReadExt, AsyncWriteExt},
 //!     net::TcpStream,
 //! };
 //! use tokio_util::sync::CancellationToken;
+//! use utoipa_axum::routes;
+//!
+//! /// Greet a person.
+//! #[utoipa::path(get, path = "/hello/{name}", responses((status = 200, body = String)))]
+//! async fn greet(Path(name): Path<String>) -> String {
+//!     format!("Hello, {name}!")
+//! }
 //!
 //! struct Greeter;
-//!
-//! impl Greeter {
-//!     async fn greet(&self, request: &mut RequestContext) -> Result<HttpResponse, Problem> {
-//!         let name = request.path_param("name").unwrap_or("stranger");
-//!         Ok(bytes_response(StatusCode::OK, "text/plain", format!("Hello, {name}!")))
-//!     }
-//! }
 //!
 //! impl Frontend for Greeter {
 //!     fn name(&self) -> &'static str {
@@ -38,8 +35,7 @@
 //!     }
 //!
 //!     fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-//!         let greeter: Arc<Self> = self.into();
-//!         builder.routes(Port::Client).get("/hello/{name}", "hello", &greeter, Self::greet);
+//!         builder.routes(Port::Client).add("hello", &(), routes!(greet));
 //!     }
 //! }
 //!
@@ -92,13 +88,17 @@ pub use connection::{
 pub use frontend::{Frontend, FrontendContext};
 pub use health::HealthFrontend;
 pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
+#[doc(hidden)]
+pub use http::openapi::{Responses, problem_responses};
 pub use http::{
-    bearer::bearer_token,
-    html::page_response,
+    bearer::{BearerToken, bearer_token},
+    client::ClientContext,
+    extract::{IdempotencyHeader, Json, Path, Query},
+    html::{page_response, preferred_language},
     json_numbers::exact_integer,
-    request_context::RequestContext,
-    router::AuditEvent,
-    routes::{DuplicateRegistration, RouteHandler, Routes},
+    legacy::{RequestContext, RouteHandler},
+    request_body::{RequestBody, check_content_length, has_body},
+    routes::{AuditEvent, DuplicateRegistration, Routes},
     upgrade::UpgradeRequest,
 };
 pub use limits::{
@@ -119,10 +119,12 @@ pub use problem_code::ProblemCode;
 pub use problem_code::ProblemCodeInfo;
 pub use response::build::{HttpResponse, bytes_response, json_response, sse_response};
 pub use response::{
-    body::{BodyError, ResponseBody},
+    body::{BodyError, stream_response},
     problem::{FieldError, Problem},
 };
 pub use server::Server;
+#[doc(hidden)]
+pub use utoipa::IntoResponses;
 
 /// Returns the number of file descriptors needed in addition to client connections. This covers
 /// listening sockets, connections being rejected, and admin and health connections.

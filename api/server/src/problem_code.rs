@@ -80,6 +80,8 @@ impl fmt::Debug for ProblemCode {
 
 /// Defines a frontend's problem codes as constants, plus an `ALL` list that tests compare with the
 /// documentation.
+///
+/// Each name is also a type that can be listed in the `responses` of [`utoipa::path`].
 #[macro_export]
 macro_rules! codes {
     ($($(#[doc = $doc:literal])+ $name:ident = $status:literal $code:literal, $title:literal, $advice:literal;)+) => {
@@ -87,9 +89,36 @@ macro_rules! codes {
         pub const $name: $crate::ProblemCode = {
             const MEANING: $crate::ProblemCodeInfo = $crate::ProblemCodeInfo::new($status, $code, $title, $advice);
             $crate::ProblemCode::new(&MEANING)
-        };)+
+        };
+
+        $crate::problems!(#[doc(hidden)] #[allow(non_camel_case_types, clippy::upper_case_acronyms)] pub $name: $name);)+
 
         /// All problem codes defined in this module.
         pub const ALL: &[$crate::ProblemCode] = &[$($name),+];
+    };
+}
+
+/// Defines a type that stands for several problem codes in the `responses` of [`utoipa::path`].
+///
+/// ```
+/// use heliograph_server::{codes, problems};
+///
+/// problems!(AuthProblems: codes::TOKEN_MISSING, codes::TOKEN_INVALID);
+///
+/// #[utoipa::path(get, path = "/me", responses((status = 204), AuthProblems, codes::NOT_FOUND))]
+/// async fn me() {}
+/// ```
+#[macro_export]
+macro_rules! problems {
+    ($(#[$meta:meta])* $visibility:vis $name:ident: $($code:expr),+ $(,)?) => {
+        $(#[$meta])*
+        #[allow(dead_code, unreachable_pub)]
+        $visibility enum $name {}
+
+        impl $crate::IntoResponses for $name {
+            fn responses() -> $crate::Responses {
+                $crate::problem_responses(&[$($code),+])
+            }
+        }
     };
 }

@@ -11,10 +11,7 @@ use crate::{
     TlsError,
     builder::{DedicatedListener, DedicatedQuicListener, Registrations},
     connection::{admission::ListenerState, drain::DrainController},
-    http::{
-        handler::HttpHandler,
-        router::{Dispatcher, Router},
-    },
+    http::{dispatcher::Dispatcher, routes::PortRoutes},
     listener::{
         quic::QuicListener,
         tcp::{ListenerHandle, ListenerProtocols},
@@ -86,9 +83,7 @@ impl Server {
             return Err(ServerStartError::QuicWithoutTls(name));
         }
         let state = ListenerState::new(&config.client, Some(relay));
-        let http = Some(
-            Arc::new(Dispatcher::new(client, Arc::clone(&state), true)) as Arc<dyn HttpHandler>
-        );
+        let http = Some(Dispatcher::new(client, true));
         let protocols = ListenerProtocols { http, stream_handlers, plaintext_networks: None };
         let client =
             ListenerHandle::bind("client port", &state, *listen, security, protocols, &drain)?;
@@ -208,12 +203,11 @@ impl Server {
 fn bind_internal(
     name: &str,
     port: &ListenerConfig,
-    router: Router,
+    router: PortRoutes,
     drain: &Arc<DrainController>,
 ) -> Result<ListenerHandle, ServerStartError> {
     let state = ListenerState::new(port, None);
-    let http =
-        Some(Arc::new(Dispatcher::new(router, Arc::clone(&state), false)) as Arc<dyn HttpHandler>);
+    let http = Some(Dispatcher::new(router, false));
     let protocols =
         ListenerProtocols { http, stream_handlers: Vec::new(), plaintext_networks: None };
     ListenerHandle::bind(name, &state, port.listen, &port.security, protocols, drain)

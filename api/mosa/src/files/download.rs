@@ -19,7 +19,7 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
-use heliograph_server::{BodyError, HttpResponse, Problem, RequestContext, ResponseBody};
+use heliograph_server::{BodyError, HttpResponse, Problem, RequestContext, stream_response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
@@ -124,8 +124,7 @@ impl DownloadService {
                 Arc::clone(&download).read_chunk(blob, part, end, first.take())
             });
         let bytes = range.end - range.start;
-        let mut response =
-            HttpResponse::new(ResponseBody::from_chunks(bytes, 2 * CHUNK_BYTES, chunks));
+        let mut response = stream_response(bytes, 2 * CHUNK_BYTES, chunks);
         *response.status_mut() = status;
         let headers = response.headers_mut();
         write_file_headers(headers, &file, etag);

@@ -120,20 +120,11 @@ impl ListenerState {
         self.is_banned(address) && !Subnet::any_contains(&self.trusted_proxies, address)
     }
 
-    /// Returns the client address whose rate and connection limits apply to a request. If `peer` is
-    /// a trusted proxy, the address comes from the forwarding headers.
-    pub(crate) fn client_addr(&self, headers: &HeaderMap, peer: IpAddr) -> ClientAddr {
-        let (address, is_ambiguous) =
-            forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
-        self.client_addr_for_ip(address).with_ambiguous(is_ambiguous)
-    }
-
     /// Records that a request was rejected because it exceeded a per-address limit.
     ///
     /// Logs a warning if the address belongs to a trusted proxy. In that case many clients share
     /// one limit, which only the operator can fix.
-    pub(crate) fn record_rejection(&self, headers: &HeaderMap, peer: IpAddr) {
-        let (address, _) = forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
+    pub(crate) fn record_rejection(&self, address: IpAddr) {
         if !Subnet::any_contains(&self.trusted_proxies, address) {
             return;
         }
@@ -179,7 +170,7 @@ impl ListenerState {
         match self.limiter.try_acquire(client_addr, max_connections) {
             Some(client_permit) => Ok(Some(client_permit)),
             None => {
-                self.record_rejection(headers, peer);
+                self.record_rejection(address);
                 let max_connections = u32::try_from(max_connections).unwrap_or(u32::MAX);
                 let limit =
                     LimitPolicy { name: "connections", quota: max_connections, window_secs: None };

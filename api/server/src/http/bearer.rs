@@ -1,13 +1,25 @@
 //! Parses the bearer token in the `Authorization` header (RFC 6750, section 2.1).
 
+use axum::extract::FromRequestParts;
 use heliograph_cluster_api::ApiKey;
-use http::{HeaderMap, header};
+use http::{HeaderMap, header, request::Parts};
 
 use crate::{Problem, codes};
 
 /// Maximum token length. Heliograph's API keys have 60 characters, but third-party tokens can have
 /// several thousand.
 const MAX_TOKEN_BYTES: usize = 4096;
+
+/// Extractor for the request's bearer token. It does not authenticate the token.
+pub struct BearerToken(pub ApiKey);
+
+impl<S: Sync> FromRequestParts<S> for BearerToken {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        bearer_token(&parts.headers).map(Self)
+    }
+}
 
 /// Extracts the bearer token from the request headers, without authenticating it.
 ///

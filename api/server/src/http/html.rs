@@ -1,29 +1,20 @@
 //! Helpers for frontends that serve web pages.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
-use http::{HeaderValue, Response, header};
+use http::{HeaderValue, Response, header, request::Parts};
 
-use crate::{HttpResponse, RequestContext};
+use crate::HttpResponse;
 
-impl RequestContext {
-    /// Returns the decoded value of a query parameter.
-    pub fn query_param(&self, name: &str) -> Option<Cow<'_, str>> {
-        let query = self.parts.uri.query().unwrap_or_default();
-        let mut params = form_urlencoded::parse(query.as_bytes());
-        params.find(|(key, _)| key == name).map(|(_, value)| value)
-    }
-
-    /// Selects one of the `supported` languages (BCP 47) for the response.
-    ///
-    /// Uses the `language` query parameter if present, and otherwise `Accept-Language`. Falls back
-    /// to the first supported language.
-    pub fn preferred_language<'a>(&self, supported: &[&'a str]) -> &'a str {
-        let accepted = self.parts.headers.get(header::ACCEPT_LANGUAGE);
-        let accepted = accepted.and_then(|value| value.to_str().ok()).unwrap_or_default();
-        negotiate_language(supported, self.query_param("language").as_deref().unwrap_or(accepted))
-    }
+/// Selects one of the `supported` languages (BCP 47) for the response to `request`.
+///
+/// Uses the `language` query parameter if present, and otherwise `Accept-Language`. Falls back to
+/// the first supported language.
+pub fn preferred_language<'a>(request: &Parts, supported: &[&'a str]) -> &'a str {
+    let mut params = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+    let requested = params.find(|(name, _)| name == "language").map(|(_, value)| value);
+    let accepted = request.headers.get(header::ACCEPT_LANGUAGE);
+    let accepted = accepted.and_then(|value| value.to_str().ok()).unwrap_or_default();
+    negotiate_language(supported, requested.as_deref().unwrap_or(accepted))
 }
 
 fn negotiate_language<'a>(supported: &[&'a str], accepted: &str) -> &'a str {

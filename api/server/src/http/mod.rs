@@ -1,13 +1,14 @@
-//! HTTP routing, requests, the OpenAPI document and WebSocket upgrades.
+//! HTTP on top of axum: route registration, extractors, OpenAPI documents and WebSocket upgrades.
 
 pub(crate) mod bearer;
+pub(crate) mod client;
 pub(crate) mod date;
-pub(crate) mod handler;
+pub(crate) mod dispatcher;
+pub(crate) mod extract;
 pub(crate) mod html;
 pub(crate) mod json_numbers;
+pub(crate) mod legacy;
 pub(crate) mod openapi;
-mod request_body;
-pub(crate) mod request_context;
-pub(crate) mod router;
+pub(crate) mod request_body;
 pub(crate) mod routes;
 pub(crate) mod upgrade;

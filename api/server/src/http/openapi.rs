@@ -1,92 +1,209 @@
-//! The node's OpenAPI document, merged from one fragment per frontend.
+//! The OpenAPI document of a port, which is generated from the routes of all frontends.
+
+use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use http::StatusCode;
-use serde_json::{Map, Value, json};
+use http::Method;
+use serde_json::{Map, Value};
+use utoipa::{
+    PartialSchema as _,
+    openapi::{
+        ContentBuilder, HeaderBuilder, InfoBuilder, LicenseBuilder, OpenApi, PathItem, Ref, RefOr,
+        Response, ResponseBuilder,
+        path::Operation,
+        security::{HttpAuthScheme, HttpBuilder, SecurityRequirement},
+    },
+};
 
-use crate::{HttpResponse, Problem, RequestContext, bytes_response};
+use crate::{Problem, ProblemCode, codes};
+
+/// Problems that the server can return for any operation on any port.
+const COMMON_PROBLEMS: &[ProblemCode] = &[
+    codes::BAD_REQUEST,
+    codes::HEAD_TOO_LARGE,
+    codes::INTERNAL,
+    codes::OVERLOADED,
+    codes::CONNECTION_LIMIT,
+];
+/// Problems that the server can return for any operation that has a request body.
+const BODY_PROBLEMS: &[ProblemCode] = &[codes::REQUEST_TIMEOUT, codes::BODY_TOO_LARGE];
+/// Problems that the guard of the admin port can return.
+const GUARD_PROBLEMS: &[ProblemCode] =
+    &[codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::RATE_LIMITED];
 
 /// An OpenAPI document under construction.
-pub(crate) struct OpenApiSpec(Value);
-
-impl Default for OpenApiSpec {
-    fn default() -> Self {
-        let info = json!({
-            "title": "Heliograph",
-            "version": env!("CARGO_PKG_VERSION"),
-            "description": "The client API of Heliograph. Any node can serve any client.",
-            "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
-        });
-        Self(json!({ "openapi": "3.1.0", "info": info }))
-    }
+#[derive(Default)]
+pub(crate) struct Document {
+    api: OpenApi,
+    operation_ids: HashSet<String>,
+    pub(crate) fragments: Vec<String>,
 }
 
-impl OpenApiSpec {
-    /// Merges a frontend's fragment into the document. On a conflict, returns the location of the
-    /// duplicate entry.
-    pub(crate) fn add(&mut self, fragment: &str) -> Result<(), String> {
-        let fragment: Value =
-            serde_json::from_str(fragment).expect("the OpenAPI fragment is valid JSON");
-        let Value::Object(fragment) = fragment else {
-            panic!("an OpenAPI fragment must be a JSON object")
-        };
-        let target = self.0.as_object_mut().expect("the document was created as a JSON object");
-        merge(target, fragment, 0, "")
-    }
-
-    /// Serializes the finished document.
-    pub(crate) fn render(self) -> RenderedSpec {
-        RenderedSpec(self.0.to_string().into())
-    }
-}
-
-/// The serialized OpenAPI document, ready to serve.
-pub(crate) struct RenderedSpec(Bytes);
-
-impl RenderedSpec {
-    pub(crate) async fn serve(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(bytes_response(StatusCode::OK, "application/json", self.0.clone()))
-    }
-}
-
-/// Number of JSON nesting levels that are merged when the frontends' OpenAPI fragments are combined
-/// into one document. With this depth, two fragments may use the same URL path, but may not define
-/// the same operation or component.
-const MAX_MERGE_DEPTH: u8 = 2;
-
-fn merge(
-    target: &mut Map<String, Value>,
-    fragment: Map<String, Value>,
-    depth: u8,
-    pointer: &str,
-) -> Result<(), String> {
-    for (name, value) in fragment {
-        let pointer = format!("{pointer}/{name}");
-        match (target.get_mut(&name), value) {
-            (None, value) => drop(target.insert(name, value)),
-            (Some(Value::Object(existing)), Value::Object(added)) if depth < MAX_MERGE_DEPTH => {
-                merge(existing, added, depth + 1, &pointer)?;
+impl Document {
+    /// Merges `api` into the document. Fails with a description of the conflict if an operation id
+    /// is used twice, or if two different schemas have the same name.
+    pub(crate) fn merge(&mut self, mut api: OpenApi) -> Result<(), String> {
+        let existing = &self.api.components.get_or_insert_default().schemas;
+        for (name, schema) in api.components.iter().flat_map(|components| &components.schemas) {
+            if existing.get(name).is_some_and(|existing| existing != schema) {
+                return Err(format!("the OpenAPI schema `{name}`"));
             }
-            (Some(Value::Array(existing)), Value::Array(added)) => existing.extend(added),
-            _ => return Err(format!("{pointer} of the OpenAPI document")),
+        }
+        let operations = api.paths.paths.values_mut().flat_map(operations);
+        for id in operations.filter_map(|(_, operation)| operation.operation_id.as_ref()) {
+            if !self.operation_ids.insert(id.clone()) {
+                return Err(format!("the OpenAPI operation id `{id}`"));
+            }
+        }
+        self.api.merge(api);
+        Ok(())
+    }
+
+    /// Serializes the document of the client port.
+    pub(crate) fn render_client(self) -> Bytes {
+        let description = "The client API of Heliograph. Any node can serve any client.";
+        self.render("Heliograph", description, &[codes::ADDRESS_BANNED])
+    }
+
+    /// Serializes the document of the admin port, where every operation requires the admin token.
+    pub(crate) fn render_admin(mut self) -> Bytes {
+        let scheme = HttpBuilder::new()
+            .scheme(HttpAuthScheme::Bearer)
+            .description(Some("The token from the node's `admin.token-file`."));
+        let scheme = utoipa::openapi::security::SecurityScheme::Http(scheme.build());
+        self.api.components.get_or_insert_default().add_security_scheme("admin_token", scheme);
+        self.api.security = Some(vec![SecurityRequirement::new("admin_token", [""; 0])]);
+        let description = "The admin API of Heliograph. Any node can serve any request.";
+        self.render("Heliograph admin API", description, GUARD_PROBLEMS)
+    }
+
+    fn render(self, title: &str, description: &str, port_problems: &[ProblemCode]) -> Bytes {
+        let mut api = self.api;
+        let license = LicenseBuilder::new().name("Apache-2.0").identifier(Some("Apache-2.0"));
+        api.info = InfoBuilder::new()
+            .title(title)
+            .version(env!("CARGO_PKG_VERSION"))
+            .description(Some(description))
+            .license(Some(license.build()))
+            .build();
+        api.components.get_or_insert_default().schemas.insert("Problem".into(), Problem::schema());
+        for (_, operation) in api.paths.paths.values_mut().flat_map(operations) {
+            let body_problems = operation.request_body.as_ref().map_or(&[][..], |_| BODY_PROBLEMS);
+            let responses = &mut operation.responses.responses;
+            for problems in [COMMON_PROBLEMS, port_problems, body_problems] {
+                responses.extend(problem_responses(problems));
+            }
+            group_problems(responses);
+        }
+        render_with_fragments(&api, &self.fragments)
+    }
+}
+
+/// Returns the operations of a path with their methods.
+pub(crate) fn operations(item: &mut PathItem) -> impl Iterator<Item = (Method, &mut Operation)> {
+    let operations = [
+        (Method::GET, &mut item.get),
+        (Method::POST, &mut item.post),
+        (Method::PUT, &mut item.put),
+        (Method::PATCH, &mut item.patch),
+        (Method::DELETE, &mut item.delete),
+    ];
+    operations.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
+}
+
+/// The responses of one OpenAPI operation.
+#[doc(hidden)]
+pub type Responses = BTreeMap<String, RefOr<Response>>;
+
+/// Describes each problem code as a response with a key such as `429 mailbox_full`.
+///
+/// utoipa keeps only one response per key, so the status alone would lose codes. The responses are
+/// grouped by status when the document is rendered.
+#[doc(hidden)]
+pub fn problem_responses(problems: &[ProblemCode]) -> Responses {
+    let describe = |&code: &ProblemCode| {
+        let problem = Problem::from(code);
+        let content = ContentBuilder::new()
+            .schema(Some(Ref::from_schema_name("Problem")))
+            .example(serde_json::to_value(problem.document()).ok());
+        let mut response = ResponseBuilder::new()
+            .description(format!("- `{}`: {}.", code.as_str(), code.title()))
+            .content("application/problem+json", content.build());
+        if problem.retry_after_seconds().is_some() {
+            let header = HeaderBuilder::new()
+                .schema(Some(u32::schema()))
+                .description(Some("Time to wait before a retry, in seconds."));
+            response = response.header("Retry-After", header.build());
+        }
+        (format!("{} {}", code.status().as_u16(), code.as_str()), response.build().into())
+    };
+    problems.iter().map(describe).collect()
+}
+
+/// Replaces the entries from [`problem_responses`] with one response per status, whose description
+/// lists the codes.
+fn group_problems(responses: &mut Responses) {
+    // A plain status sorts before its codes, so a response that an operation declares is kept.
+    for (key, response) in std::mem::take(responses) {
+        let status = key.split(' ').next().unwrap_or_default();
+        match (responses.get_mut(status), response) {
+            (Some(RefOr::T(group)), RefOr::T(response)) => {
+                group.description = format!("{}\n{}", group.description, response.description);
+                for (media_type, content) in response.content {
+                    group.content.entry(media_type).or_insert(content);
+                }
+            }
+            (Some(_), _) => {}
+            (None, response) => drop(responses.insert(status.to_owned(), response)),
         }
     }
-    Ok(())
+}
+
+/// Serializes `api` together with hand-written fragments.
+fn render_with_fragments(api: &impl serde::Serialize, fragments: &[String]) -> Bytes {
+    let Ok(Value::Object(mut document)) = serde_json::to_value(api) else {
+        panic!("an OpenAPI document is a JSON object")
+    };
+    for fragment in fragments {
+        merge(&mut document, serde_json::from_str(fragment).expect("the fragment is valid"), 0);
+    }
+    Value::Object(document).to_string().into()
+}
+
+fn merge(target: &mut Map<String, Value>, fragment: Map<String, Value>, depth: u8) {
+    for (name, value) in fragment {
+        match (target.get_mut(&name), value) {
+            (Some(Value::Object(existing)), Value::Object(added)) if depth < 2 => {
+                merge(existing, added, depth + 1);
+            }
+            (Some(Value::Array(existing)), Value::Array(added)) => existing.extend(added),
+            (_, value) => drop(target.insert(name, value)),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn fragments_merge_and_duplicates_are_rejected() {
-        let mut spec = OpenApiSpec::default();
-        spec.add(r#"{"paths": {"/a": {"get": {}}}, "tags": [{"name": "a"}]}"#).unwrap();
-        spec.add(r#"{"paths": {"/a": {"post": {}}, "/b": {}}, "tags": [{"name": "b"}]}"#).unwrap();
-        let paths = &spec.0["paths"];
-        assert_eq!(paths, &json!({ "/a": { "get": {}, "post": {} }, "/b": {} }));
-        assert_eq!(spec.0["tags"].as_array().unwrap().len(), 2);
-        let duplicate = spec.add(r#"{"paths": {"/a": {"get": {}}}}"#);
-        assert_eq!(duplicate, Err("/paths//a/get of the OpenAPI document".into()));
+    fn duplicate_operation_ids_and_conflicting_schemas_are_rejected() {
+        let mut document = Document::default();
+        let mut merge = |method: &str, id: &str, kind: &str| {
+            let api = json!({
+                "openapi": "3.1.0",
+                "info": { "title": "", "version": "" },
+                "paths": { "/a": { method: { "operationId": id, "responses": {} } } },
+                "components": { "schemas": { "Name": { "type": kind } } },
+            });
+            document.merge(serde_json::from_value(api).unwrap())
+        };
+        assert_eq!(merge("get", "read", "string"), Ok(()));
+        assert_eq!(merge("post", "write", "string"), Ok(()));
+        assert_eq!(merge("put", "write", "string"), Err("the OpenAPI operation id `write`".into()));
+        assert_eq!(merge("put", "other", "integer"), Err("the OpenAPI schema `Name`".into()));
+        assert_eq!(operations(document.api.paths.paths.get_mut("/a").unwrap()).count(), 2);
     }
 }

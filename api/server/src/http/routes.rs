@@ -1,16 +1,22 @@
-//! The builder with which frontends register HTTP routes.
+//! Collects the HTTP routes of all frontends into one axum router per port.
 
-use std::{future::Future, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
-use futures_util::future::BoxFuture;
+use axum::{
+    Router,
+    handler::Handler,
+    routing::{MethodRouter, get},
+};
 use heliograph_websocket as websocket;
-use http::{Method, request::Parts};
+use http::{HeaderValue, Method, request::Parts};
+use utoipa::openapi::OpenApi;
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
 use crate::{
-    CpuBudget, HttpResponse, Problem, RequestContext,
+    CpuBudget, Problem,
     http::{
-        router::{AuditEvent, Resource, Router},
-        upgrade::{AcceptFn, SubProtocol, UpgradeRequest},
+        openapi::{self, Document},
+        upgrade::{self, AcceptFn, SubProtocol, UpgradeRequest},
     },
 };
 
@@ -24,113 +30,132 @@ pub struct DuplicateRegistration {
     pub frontend: &'static str,
 }
 
-/// A route handler of the form `async fn(&D, &mut RequestContext) -> Result<HttpResponse,
-/// Problem>`.
-pub trait RouteHandler<'a, D: 'a>: Send + Sync {
-    /// The future that the handler returns.
-    type ResponseFuture: Future<Output = Result<HttpResponse, Problem>> + Send + 'a;
-
-    /// Handles one request.
-    fn call(&self, state: &'a D, ctx: &'a mut RequestContext) -> Self::ResponseFuture;
+/// A state-changing request and its outcome, for the audit log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuditEvent {
+    /// The route name, as used in metrics.
+    pub route: &'static str,
+    /// The value of the `{node}` path parameter, if the route has one.
+    pub node: Option<u16>,
+    /// The response status, or `None` if the client disconnected first and the outcome is unknown.
+    pub status: Option<u16>,
 }
 
-impl<'a, D: 'a, F, A> RouteHandler<'a, D> for F
-where
-    F: Fn(&'a D, &'a mut RequestContext) -> A + Send + Sync,
-    A: Future<Output = Result<HttpResponse, Problem>> + Send + 'a,
-{
-    type ResponseFuture = A;
+type Guard = Box<dyn Fn(&Parts) -> Result<(), Problem> + Send + Sync>;
+pub(crate) type AuditSink = Box<dyn Fn(AuditEvent) + Send + Sync>;
 
-    fn call(&self, state: &'a D, ctx: &'a mut RequestContext) -> A {
-        self(state, ctx)
+/// Everything that the frontends registered for one port.
+#[derive(Default)]
+pub(crate) struct PortRoutes {
+    pub(crate) router: Router,
+    /// The properties of each path, keyed by its pattern.
+    pub(crate) resources: HashMap<String, Resource>,
+    pub(crate) document: Document,
+    pub(crate) guard: Option<Guard>,
+    pub(crate) audit_sink: Option<AuditSink>,
+}
+
+/// The properties of one path that the server needs before it calls a handler.
+#[derive(Default)]
+pub(crate) struct Resource {
+    /// The `route` label in metrics and in the audit log.
+    pub(crate) name: &'static str,
+    pub(crate) methods: Vec<Method>,
+    /// WebSocket subprotocols. The first is the default for clients that request none.
+    pub(crate) protocols: Vec<SubProtocol>,
+    pub(crate) cpu: CpuBudget,
+    pub(crate) is_probe: bool,
+    pub(crate) is_public: bool,
+}
+
+impl Resource {
+    /// Returns the supported methods as an `Allow` header value.
+    pub(crate) fn allow_header(&self) -> HeaderValue {
+        let mut names: Vec<&str> = self.methods.iter().map(Method::as_str).collect();
+        if names.contains(&"GET") {
+            names.push("HEAD");
+        } else if !self.protocols.is_empty() {
+            names.push("GET");
+        }
+        if !self.methods.is_empty() {
+            names.push("OPTIONS");
+        }
+        HeaderValue::from_str(&names.join(", ")).expect("method names are valid header values")
+    }
+}
+
+impl PortRoutes {
+    /// Removes and returns the finished router.
+    pub(crate) fn take_router(&mut self) -> Router {
+        let mut router = std::mem::take(&mut self.router);
+        for (path, resource) in &self.resources {
+            // WebSocket handshakes never reach the router's handlers, but their paths must match.
+            if !resource.protocols.is_empty() && !resource.methods.contains(&Method::GET) {
+                router = router.route(path, get(async || upgrade::upgrade_required()));
+            }
+        }
+        router
     }
 }
 
 /// A builder that adds one frontend's HTTP routes to one port.
+///
+/// Each method takes a `name`, which becomes the `route` label in metrics and in the audit log. A
+/// path has one name: the first that was registered for it.
 pub struct Routes<'a> {
-    pub(crate) router: &'a mut Router,
+    pub(crate) port: &'a mut PortRoutes,
     pub(crate) frontend: &'static str,
     pub(crate) conflict: &'a mut Option<DuplicateRegistration>,
     /// The CPU budget that these routes are charged to.
     pub(crate) cpu: CpuBudget,
-    /// Whether the routes registered from now on are health probes. Set by [`Routes::probes`].
     pub(crate) is_probe: bool,
-    /// Whether the routes registered from now on skip the port's authorization check. Set by
-    /// [`Routes::public`].
     pub(crate) is_public: bool,
+    pub(crate) alias: Option<&'static str>,
 }
 
 impl Routes<'_> {
-    /// Registers a handler for GET and HEAD requests to `path`.
+    /// Serves the routes of `router` and adds them to the port's OpenAPI document.
     ///
-    /// A `{param}` placeholder matches one path segment, which [`RequestContext::path_param`]
-    /// returns. `name` is the route's label in metrics.
-    pub fn get<D, H>(
-        &mut self,
-        path: &str,
-        name: &'static str,
-        state: &Arc<D>,
-        handler: H,
-    ) -> &mut Self
-    where
-        D: Send + Sync + 'static,
-        H: for<'a> RouteHandler<'a, D> + 'static,
-    {
-        self.route(Method::GET, path, name, state, handler)
+    /// # Panics
+    /// Panics if the router has a fallback.
+    pub fn merge(&mut self, name: &'static str, router: OpenApiRouter) -> &mut Self {
+        let (router, mut api) = router.split_for_parts();
+        let mut operations = Vec::new();
+        for (path, item) in &mut api.paths.paths {
+            operations.extend(openapi::operations(item).map(|(method, _)| (method, path.clone())));
+        }
+        self.insert(name, &operations, router).describe(api)
     }
 
-    /// Registers a handler for POST requests to `path`. The parameters are the same as for
-    /// [`Routes::get`].
-    pub fn post<D, H>(
+    /// Serves the handlers of one [`routes!`](utoipa_axum::routes) call with `state`. This is a
+    /// short form of [`Routes::merge`].
+    pub fn add<S: Clone + Send + Sync + 'static>(
         &mut self,
-        path: &str,
         name: &'static str,
-        state: &Arc<D>,
-        handler: H,
-    ) -> &mut Self
-    where
-        D: Send + Sync + 'static,
-        H: for<'a> RouteHandler<'a, D> + 'static,
-    {
-        self.route(Method::POST, path, name, state, handler)
+        state: &S,
+        routes: UtoipaMethodRouter<S>,
+    ) -> &mut Self {
+        self.merge(name, OpenApiRouter::default().routes(routes).with_state(state.clone()))
     }
 
-    /// Registers a handler for `method` requests to `path`. The other parameters are the same as
-    /// for [`Routes::get`].
-    pub fn route<D, H>(
+    /// Serves GET and HEAD requests for a path that is not part of an API, such as a web page. The
+    /// path does not appear in the OpenAPI document.
+    pub fn page<S: Clone + Send + Sync + 'static, T: 'static>(
         &mut self,
-        method: Method,
         path: &str,
         name: &'static str,
-        state: &Arc<D>,
-        handler: H,
-    ) -> &mut Self
-    where
-        D: Send + Sync + 'static,
-        H: for<'a> RouteHandler<'a, D> + 'static,
-    {
-        let (state, handler, cpu) = (Arc::clone(state), Arc::new(handler), self.cpu.clone());
-        let handler = move |mut ctx: RequestContext| -> BoxFuture<'static, _> {
-            let (state, handler, cpu) = (Arc::clone(&state), Arc::clone(&handler), cpu.clone());
-            Box::pin(async move {
-                let mut result = if cpu.is_limited() {
-                    // Box the CPU-limited future. Otherwise it would also enlarge the futures of
-                    // routes that have no CPU limit.
-                    Box::pin(cpu.limit_request(ctx.client_addr(), handler.call(&state, &mut ctx)))
-                        .await
-                } else {
-                    handler.call(&state, &mut ctx).await
-                };
-                if let Some(throttle) = ctx.throttle.take() {
-                    result = result.map(|response| response.map(|body| body.throttled(throttle)));
-                }
-                (result, ctx.response_headers)
-            })
-        };
-        let description = format!("{method} {path}");
-        let is_new =
-            self.resource(path, name).is_some_and(|resource| resource.add_method(method, handler));
-        self.check_conflict(is_new, description)
+        state: &S,
+        handler: impl Handler<T, S>,
+    ) -> &mut Self {
+        self.insert_one(Method::GET, path, name, get(handler).with_state(state.clone()))
+    }
+
+    /// Adds tags, security schemes and other components to the port's OpenAPI document.
+    pub fn describe(&mut self, api: OpenApi) -> &mut Self {
+        if let Err(resource) = self.port.document.merge(api) {
+            self.record_conflict(resource);
+        }
+        self
     }
 
     /// Registers a WebSocket subprotocol at `path`. The first one registered is the default for
@@ -146,14 +171,25 @@ impl Routes<'_> {
         + Sync
         + 'static,
     ) -> &mut Self {
-        let state = Arc::clone(state);
-        let accept: AcceptFn = Box::new(move |upgrade| accept(&state, upgrade));
-        let cpu = self.cpu.clone();
-        let protocol = SubProtocol { name: protocol, config: Arc::new(config), accept, cpu };
-        let description = format!("the WebSocket sub-protocol `{}` of {path}", protocol.name);
-        let resource = self.resource(path, "websocket");
-        let is_new = resource.is_some_and(|resource| resource.add_protocol(protocol));
-        self.check_conflict(is_new, description)
+        let (state, config) = (Arc::clone(state), Arc::new(config));
+        let accept: AcceptFn = Arc::new(move |upgrade| accept(&state, upgrade));
+        let added = SubProtocol { name: protocol, config, accept, cpu: self.cpu.clone() };
+        for path in self.with_alias(path) {
+            let protocols = &mut self.resource(&path, "websocket").protocols;
+            if protocols.iter().any(|existing| existing.name == protocol) {
+                self.record_conflict(format!("the WebSocket sub-protocol `{protocol}` of {path}"));
+            } else {
+                protocols.push(added.clone());
+            }
+        }
+        self
+    }
+
+    /// Also serves the routes registered after this call under `prefix`. These copies do not appear
+    /// in the OpenAPI document.
+    pub fn alias(&mut self, prefix: &'static str) -> &mut Self {
+        self.alias = Some(prefix);
+        self
     }
 
     /// Marks the routes registered after this call as health probes. These routes are served even
@@ -164,7 +200,7 @@ impl Routes<'_> {
     }
 
     /// Marks the routes registered after this call as public. Requests to public routes skip the
-    /// port's authorization check.
+    /// port's guard.
     pub fn public(&mut self) -> &mut Self {
         self.is_public = true;
         self
@@ -178,8 +214,10 @@ impl Routes<'_> {
         check: impl Fn(&D, &Parts) -> Result<(), Problem> + Send + Sync + 'static,
     ) -> &mut Self {
         let state = Arc::clone(state);
-        let previous = self.router.guard.replace(Box::new(move |parts| check(&state, parts)));
-        self.check_conflict(previous.is_none(), "the port's authentication guard".to_owned())
+        if self.port.guard.replace(Box::new(move |parts| check(&state, parts))).is_some() {
+            self.record_conflict("the port's authentication guard".to_owned());
+        }
+        self
     }
 
     /// Calls `record` for every state-changing request on this port, regardless of which frontend
@@ -190,22 +228,62 @@ impl Routes<'_> {
         record: impl Fn(&D, AuditEvent) + Send + Sync + 'static,
     ) -> &mut Self {
         let state = Arc::clone(state);
-        let previous = self.router.audit_sink.replace(Box::new(move |event| record(&state, event)));
-        self.check_conflict(previous.is_none(), "the port's audit sink".to_owned())
-    }
-
-    fn resource(&mut self, path: &str, name: &'static str) -> Option<&mut Resource> {
-        let resource = self.router.resource_mut(path, name)?;
-        resource.is_probe |= self.is_probe;
-        resource.is_public |= self.is_public;
-        Some(resource)
-    }
-
-    fn check_conflict(&mut self, is_new: bool, resource: String) -> &mut Self {
-        if !is_new {
-            self.conflict
-                .get_or_insert(DuplicateRegistration { resource, frontend: self.frontend });
+        if self.port.audit_sink.replace(Box::new(move |event| record(&state, event))).is_some() {
+            self.record_conflict("the port's audit sink".to_owned());
         }
         self
+    }
+
+    pub(crate) fn insert_one(
+        &mut self,
+        method: Method,
+        path: &str,
+        name: &'static str,
+        handler: MethodRouter,
+    ) -> &mut Self {
+        self.insert(name, &[(method, path.to_owned())], Router::new().route(path, handler))
+    }
+
+    /// Merges `router`, which serves `operations`, into the port's router.
+    fn insert(
+        &mut self,
+        name: &'static str,
+        operations: &[(Method, String)],
+        mut router: Router,
+    ) -> &mut Self {
+        for (method, path) in operations {
+            for path in self.with_alias(path) {
+                let cpu = self.cpu.clone();
+                let resource = self.resource(&path, name);
+                // axum would panic on the duplicate, without naming the frontend.
+                if resource.methods.contains(method) {
+                    self.record_conflict(format!("{method} {path}"));
+                    return self;
+                }
+                resource.methods.push(method.clone());
+                resource.cpu = cpu;
+            }
+        }
+        if let Some(prefix) = self.alias {
+            router = router.clone().nest(prefix, router);
+        }
+        self.port.router = std::mem::take(&mut self.port.router).merge(router);
+        self
+    }
+
+    fn with_alias(&self, path: &str) -> Vec<String> {
+        [""].into_iter().chain(self.alias).map(|prefix| format!("{prefix}{path}")).collect()
+    }
+
+    fn resource(&mut self, path: &str, name: &'static str) -> &mut Resource {
+        let resource = self.port.resources.entry(path.to_owned());
+        let resource = resource.or_insert_with(|| Resource { name, ..Resource::default() });
+        resource.is_probe |= self.is_probe;
+        resource.is_public |= self.is_public;
+        resource
+    }
+
+    fn record_conflict(&mut self, resource: String) {
+        self.conflict.get_or_insert(DuplicateRegistration { resource, frontend: self.frontend });
     }
 }

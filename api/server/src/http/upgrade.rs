@@ -10,16 +10,21 @@ use std::{
 
 use base64::Engine as _;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use heliograph_websocket::{self as websocket, ConnectionHost, FastRng, accept_key};
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header, request::Parts,
+    HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Version, header,
+    request::Parts,
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
     ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
-    Origin, Problem, codes, connection::drain::DrainRound, limits::connections::ConnectionPermit,
+    Origin, Problem, codes,
+    connection::{drain::DrainRound, stream::Stream},
+    limits::connections::ConnectionPermit,
 };
 
 /// A request to upgrade an HTTP connection to WebSocket.
@@ -37,6 +42,7 @@ pub struct UpgradeRequest<'a> {
 }
 
 /// A WebSocket subprotocol (RFC 6455, section 1.9).
+#[derive(Clone)]
 pub(crate) struct SubProtocol {
     pub(crate) name: &'static str,
     pub(crate) config: Arc<websocket::WebSocketConfig>,
@@ -45,20 +51,41 @@ pub(crate) struct SubProtocol {
 }
 
 pub(crate) type AcceptFn =
-    Box<dyn Fn(UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
+    Arc<dyn Fn(UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
+
+/// Callback that takes over a connection after an upgrade. It receives the stream and any bytes
+/// read past the request.
+pub(crate) type OnUpgrade =
+    Box<dyn FnOnce(Stream, Bytes, ConnectionContext) -> BoxFuture<'static, ()> + Send>;
+
+/// The extension of a `101 Switching Protocols` response that carries its callback to the listener.
+#[derive(Clone)]
+pub(crate) struct PendingUpgrade(Arc<Mutex<Option<OnUpgrade>>>);
+
+impl PendingUpgrade {
+    pub(crate) fn new(on_upgrade: OnUpgrade) -> Self {
+        Self(Arc::new(Mutex::new(Some(on_upgrade))))
+    }
+
+    pub(crate) fn take(self) -> Option<OnUpgrade> {
+        self.0.lock().take()
+    }
+}
 
 /// Returns `true` if the request is a WebSocket upgrade and not a normal request to the same path.
-pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
-    has_token(headers, &header::UPGRADE, "websocket")
+pub(crate) fn is_requested(parts: &Parts) -> bool {
+    parts.method == Method::GET && has_token(&parts.headers, &header::UPGRADE, "websocket")
+}
+
+/// Returns the problem for a normal request to a path that serves only WebSockets.
+pub(crate) fn upgrade_required() -> Problem {
+    Problem::from(codes::UPGRADE_REQUIRED)
+        .header(header::UPGRADE, HeaderValue::from_static("websocket"))
 }
 
 /// Validates a WebSocket handshake and returns the `101 Switching Protocols` response.
 pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
     let headers = &parts.headers;
-    if !is_requested(headers) {
-        let problem = Problem::from(codes::UPGRADE_REQUIRED);
-        return Err(problem.header(header::UPGRADE, HeaderValue::from_static("websocket")));
-    }
     let malformed = |detail: &'static str| Problem::from(codes::BAD_HANDSHAKE).detail(detail);
     if parts.version != Version::HTTP_11 || !has_token(headers, &header::CONNECTION, "upgrade") {
         return Err(malformed("Send `Connection: Upgrade` over HTTP/1.1."));

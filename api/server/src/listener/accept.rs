@@ -9,9 +9,7 @@ use std::{
 };
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use futures_util::{FutureExt as _, future::BoxFuture};
-use http::Request;
-use hyper::body::Incoming;
+use futures_util::FutureExt as _;
 use metrics::counter;
 use parking_lot::RwLock;
 use socket2::{SockRef, TcpKeepalive};
@@ -24,12 +22,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    HttpResponse, Problem, Subnet, codes,
+    Subnet,
     connection::{admission::AdmissionPermit, stream::Stream},
-    http::{
-        handler::{HttpHandler, Reply},
-        request_context::PeerInfo,
-    },
+    http::client::PeerInfo,
     listener::{
         serve::{Shared, serve},
         stage::Stage,
@@ -279,23 +274,6 @@ fn set_socket_options(tcp: &TcpStream) {
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
-}
-
-/// HTTP handler for connections over the limit. Serves health probes and returns 503 for everything
-/// else.
-pub(crate) struct OverflowHandler(pub(crate) Arc<dyn HttpHandler>);
-
-impl HttpHandler for OverflowHandler {
-    fn handle(self: Arc<Self>, request: Request<Incoming>) -> BoxFuture<'static, Reply> {
-        if self.0.is_probe(request.uri().path()) {
-            return Arc::clone(&self.0).handle(request);
-        }
-        Box::pin(async move { Reply::Response(self.reject(codes::CONNECTION_LIMIT.into())) })
-    }
-
-    fn reject(&self, problem: Problem) -> HttpResponse {
-        self.0.reject(problem)
-    }
 }
 
 /// Binds a TCP listener with a backlog large enough for mass reconnects after a failover.

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use heliograph_websocket::with_read_buffer;
@@ -40,11 +41,13 @@ use crate::{
         write_timeout::{WriteTimeoutStream, is_memory_exhausted},
     },
     http::{
-        handler::{HttpHandler, OnUpgrade, Reply},
-        request_context::PeerInfo,
+        client::{ClientContext, PeerInfo},
+        dispatcher::Dispatcher,
+        upgrade::{OnUpgrade, PendingUpgrade},
     },
     listener::stage::Stage,
     metrics::PANICS,
+    response::body::with_reservation,
 };
 
 /// Maximum number of request headers that hyper accepts. It is higher than the server's own limit,
@@ -63,7 +66,9 @@ const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
 pub(crate) struct Shared {
     pub(crate) state: Arc<ListenerState>,
     /// The HTTP handler, if the listener serves HTTP.
-    pub(crate) handler: Option<Arc<dyn HttpHandler>>,
+    pub(crate) handler: Option<Arc<Dispatcher>>,
+    /// Whether the connections exceed the connection limit. They may only make health probes.
+    pub(crate) is_overflow: bool,
     /// Handlers for other protocols, keyed by ALPN name.
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     /// Canceled at shutdown. Connections finish their current request and close.
@@ -99,7 +104,7 @@ struct PostHttpState {
 
 struct HttpService {
     shared: Arc<Shared>,
-    handler: Arc<dyn HttpHandler>,
+    handler: Arc<Dispatcher>,
     post_http: Arc<PostHttpState>,
     peer: PeerInfo,
 }
@@ -110,7 +115,8 @@ impl Service<Request<Incoming>> for HttpService {
     type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        request.extensions_mut().insert(self.peer.clone());
+        let client = ClientContext::new(&self.shared.state, self.peer.clone(), request.headers());
+        request.extensions_mut().insert(client);
         let (shared, post_http) = (Arc::clone(&self.shared), Arc::clone(&self.post_http));
         let (handler, reservation) = (Arc::clone(&self.handler), self.peer.budget.reservation());
         Box::pin(async move {
@@ -124,7 +130,7 @@ impl Service<Request<Incoming>> for HttpService {
 
 async fn handle_request(
     shared: &Shared,
-    handler: Arc<dyn HttpHandler>,
+    handler: Arc<Dispatcher>,
     post_http: &PostHttpState,
     request: Request<Incoming>,
     reservation: MemoryReservation,
@@ -133,22 +139,25 @@ async fn handle_request(
         post_http.linger.store(true, Ordering::Relaxed);
         return handler.reject(problem);
     }
-    let future = Arc::clone(&handler).handle(request);
+    if shared.is_overflow && !handler.is_probe(request.uri().path()) {
+        post_http.linger.store(true, Ordering::Relaxed);
+        return handler.reject(codes::CONNECTION_LIMIT.into());
+    }
+    let future = handler.handle(request.map(Body::new));
     let mut response = match AssertUnwindSafe(future).catch_unwind().await {
-        Ok(Reply::Response(response)) => response,
-        Ok(Reply::Upgrade(response, on_upgrade)) => {
-            *post_http.on_upgrade.lock() = Some(on_upgrade);
-            return response;
-        }
+        Ok(response) => response,
         Err(_panic) => {
             counter!(PANICS).increment(1);
             tracing::error!("request handler panicked, this is a bug");
             handler.reject(codes::INTERNAL.into())
         }
     };
-    let (head, body) = response.into_parts();
-    response = match body.with_reservation(reservation) {
-        Ok(body) => HttpResponse::from_parts(head, body),
+    if let Some(upgrade) = response.extensions_mut().remove::<PendingUpgrade>() {
+        *post_http.on_upgrade.lock() = upgrade.take();
+        return response;
+    }
+    response = match with_reservation(response, reservation) {
+        Ok(response) => response,
         // There is not enough memory to send the response, so send an overload error instead. The
         // client can safely retry, because only read-only requests have responses this large.
         Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
@@ -239,7 +248,7 @@ async fn until_killed(
 
 async fn serve_http(
     stream: Stream,
-    handler: Arc<dyn HttpHandler>,
+    handler: Arc<Dispatcher>,
     peer: PeerInfo,
     shared: &Arc<Shared>,
 ) -> NextStage {

@@ -13,9 +13,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     Security, ServerStartError, Subnet, TlsError,
     connection::{admission::ListenerState, drain::DrainController, stream::StreamHandler},
-    http::handler::HttpHandler,
+    http::dispatcher::Dispatcher,
     listener::{
-        accept::{self, AcceptLoop, OverflowHandler},
+        accept::{self, AcceptLoop},
         serve::Shared,
         tls,
     },
@@ -24,7 +24,7 @@ use crate::{
 /// The protocols that a TCP listener serves.
 pub(crate) struct ListenerProtocols {
     /// The HTTP handler, used unless ALPN selects another protocol.
-    pub(crate) http: Option<Arc<dyn HttpHandler>>,
+    pub(crate) http: Option<Arc<Dispatcher>>,
     /// Stream handlers keyed by ALPN name. Without an HTTP handler, the first is the default.
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     /// Networks that may connect without TLS. If `None`, the listener's security setting applies to
@@ -73,10 +73,11 @@ impl ListenerHandle {
         let close: StreamHandler = Arc::new(|_, _| Box::pin(async {}));
         let closing_handlers =
             handlers.stream_handlers.iter().map(|(name, _)| (*name, Arc::clone(&close))).collect();
-        let shared = |handler, stream_handlers| {
+        let shared = |stream_handlers, is_overflow| {
             Arc::new(Shared {
                 state: Arc::clone(state),
-                handler,
+                handler: handlers.http.clone(),
+                is_overflow,
                 stream_handlers,
                 shutdown: shutdown.clone(),
                 drain: Arc::clone(drain),
@@ -84,14 +85,10 @@ impl ListenerHandle {
             })
         };
         let connections = TaskTracker::new();
-        let overflow_handler = handlers
-            .http
-            .clone()
-            .map(|handler| Arc::new(OverflowHandler(handler)) as Arc<dyn HttpHandler>);
         let listener = AcceptLoop {
             socket,
-            shared: shared(handlers.http, handlers.stream_handlers),
-            overflow_shared: shared(overflow_handler, closing_handlers),
+            shared: shared(handlers.stream_handlers, false),
+            overflow_shared: shared(closing_handlers, true),
             tls: tls.clone(),
             plaintext_networks: handlers.plaintext_networks,
             connections: connections.clone(),

@@ -1,19 +1,15 @@
-//! HTTP response bodies, either buffered or streamed with backpressure.
+//! Applies the client's bandwidth limit and memory budget to response bodies.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
+use std::sync::Arc;
+
+use axum::{
+    body::{Body, HttpBody as _},
+    response::Response,
 };
-
 use bytes::Bytes;
-use futures_util::{
-    Stream, StreamExt as _,
-    stream::{self, BoxStream},
-};
-use http_body_util::Full;
-use hyper::body::{Body, Frame, SizeHint};
+use futures_util::{Stream, StreamExt as _, stream};
+use http::header;
+use http_body_util::BodyExt as _;
 use tokio::time::sleep_until;
 
 use crate::{MemoryExhausted, MemoryReservation, Throttle, TrafficDirection};
@@ -24,102 +20,76 @@ use crate::{MemoryExhausted, MemoryReservation, Throttle, TrafficDirection};
 #[error("failed to read the rest of the response body")]
 pub struct BodyError;
 
-/// The body of an HTTP response.
-pub struct ResponseBody(Kind);
+/// The extension of a streamed response that gives the maximum number of body bytes in memory at
+/// one time.
+#[derive(Clone, Copy)]
+struct MaxBuffered(u64);
 
-enum Kind {
-    Full(Full<Bytes>),
-    Stream {
-        /// Bytes left to send, or `None` if the length is unknown.
-        remaining: Option<u64>,
-        /// Maximum number of body bytes in memory at one time.
-        max_buffered: usize,
-        chunks: BoxStream<'static, Result<Bytes, BodyError>>,
-    },
+/// Builds a streamed response with a total length of `bytes`.
+///
+/// Chunks are polled as fast as the client reads them. `max_buffered` is the maximum number of
+/// bytes in memory at one time. If the stream ends early, hyper closes the connection.
+pub fn stream_response(
+    bytes: u64,
+    max_buffered: usize,
+    chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
+) -> Response {
+    let mut response = Response::new(Body::from_stream(chunks));
+    response.headers_mut().insert(header::CONTENT_LENGTH, bytes.into());
+    response.extensions_mut().insert(MaxBuffered(bytes.min(max_buffered as u64)));
+    response
 }
 
-impl ResponseBody {
-    /// Creates a streamed body with a total length of `bytes`.
-    ///
-    /// Chunks are polled as fast as the client reads them. `max_buffered` is the maximum number of
-    /// bytes in memory at one time.
-    pub fn from_chunks(
-        bytes: u64,
-        max_buffered: usize,
-        chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
-    ) -> Self {
-        Self(Kind::Stream { remaining: Some(bytes), max_buffered, chunks: chunks.boxed() })
-    }
-
-    /// Creates a streamed body of unknown length. The caller must account for the memory of the
-    /// chunks.
-    pub fn from_stream(
-        chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
-    ) -> Self {
-        Self(Kind::Stream { remaining: None, max_buffered: 0, chunks: chunks.boxed() })
-    }
-
-    /// Limits the body's send rate with `throttle`.
-    pub(crate) fn throttled(self, throttle: Arc<dyn Throttle>) -> Self {
-        let (remaining, max_buffered, chunks) = match self.0 {
-            Kind::Full(full) => {
-                let full = full.into_inner().unwrap_or_default();
-                let bytes = full.len();
-                (Some(bytes as u64), bytes, stream::iter([Ok(full)]).boxed())
-            }
-            Kind::Stream { remaining, max_buffered, chunks } => (remaining, max_buffered, chunks),
-        };
-        let next = move |(mut chunks, mut pending): (BoxStream<'static, _>, Bytes)| {
-            let throttle = Arc::clone(&throttle);
-            async move {
-                while pending.is_empty() {
-                    match chunks.next().await? {
-                        Ok(chunk) => pending = chunk,
-                        Err(error) => return Some((Err(error), (chunks, pending))),
-                    }
-                }
-                let available = loop {
-                    match throttle.available(TrafficDirection::Outbound) {
-                        Ok(available) => break available,
-                        Err(until) => sleep_until(until).await,
-                    }
-                };
-                let part = pending.split_to(pending.len().min(available));
-                throttle.consume(TrafficDirection::Outbound, part.len());
-                Some((Ok(part), (chunks, pending)))
-            }
-        };
-        let chunks = stream::unfold((chunks, Bytes::new()), next).boxed();
-        Self(Kind::Stream { remaining, max_buffered, chunks })
-    }
-
-    /// Charges the body's buffered bytes to `reservation` until they have been sent.
-    pub(crate) fn with_reservation(
-        self,
-        mut reservation: MemoryReservation,
-    ) -> Result<Self, MemoryExhausted> {
-        let bytes = match &self.0 {
-            Kind::Full(_) => self.size_hint().lower(),
-            Kind::Stream { remaining, max_buffered, .. } => {
-                remaining.unwrap_or(u64::MAX).min(*max_buffered as u64)
-            }
-        };
-        reservation.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX))?;
-        if reservation.is_untracked() {
-            return Ok(self);
+/// Limits the send rate of the response's body with `throttle`.
+pub(crate) fn throttled(mut response: Response, throttle: &Arc<dyn Throttle>) -> Response {
+    match response.body().size_hint().exact() {
+        Some(0) => return response,
+        Some(bytes) => {
+            response.headers_mut().insert(header::CONTENT_LENGTH, bytes.into());
+            response.extensions_mut().insert(MaxBuffered(bytes));
         }
-        let reservation = Arc::new(reservation);
-        let attach = move |bytes| {
-            Bytes::from_owner(ReservedBytes { bytes, _reservation: Arc::clone(&reservation) })
-        };
-        Ok(match self.0 {
-            Kind::Full(full) => full.into_inner().map(attach).unwrap_or_default().into(),
-            Kind::Stream { remaining, max_buffered, chunks } => {
-                let chunks = chunks.map(move |chunk| chunk.map(&attach)).boxed();
-                Self(Kind::Stream { remaining, max_buffered, chunks })
-            }
-        })
+        None => {}
     }
+    response.map(|body| {
+        let state = (body.into_data_stream(), Bytes::new(), Arc::clone(throttle));
+        Body::from_stream(stream::unfold(state, |(mut chunks, mut pending, throttle)| async move {
+            while pending.is_empty() {
+                match chunks.next().await? {
+                    Ok(chunk) => pending = chunk,
+                    Err(error) => return Some((Err(error), (chunks, pending, throttle))),
+                }
+            }
+            let available = loop {
+                match throttle.available(TrafficDirection::Outbound) {
+                    Ok(available) => break available,
+                    Err(until) => sleep_until(until).await,
+                }
+            };
+            let part = pending.split_to(pending.len().min(available));
+            throttle.consume(TrafficDirection::Outbound, part.len());
+            Some((Ok(part), (chunks, pending, throttle)))
+        }))
+    })
+}
+
+/// Charges the buffered bytes of the response's body to `reservation` until they have been sent.
+///
+/// The response must already have its `Content-Length` header, if its length is known.
+pub(crate) fn with_reservation(
+    response: Response,
+    mut reservation: MemoryReservation,
+) -> Result<Response, MemoryExhausted> {
+    let max_buffered = response.extensions().get::<MaxBuffered>().map_or(0, |bytes| bytes.0);
+    let bytes = response.body().size_hint().exact().unwrap_or(max_buffered);
+    reservation.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX))?;
+    if reservation.is_untracked() {
+        return Ok(response);
+    }
+    let reservation = Arc::new(reservation);
+    let attach = move |bytes| {
+        Bytes::from_owner(ReservedBytes { bytes, _reservation: Arc::clone(&reservation) })
+    };
+    Ok(response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&attach)))))
 }
 
 struct ReservedBytes {
@@ -133,116 +103,44 @@ impl AsRef<[u8]> for ReservedBytes {
     }
 }
 
-impl From<Bytes> for ResponseBody {
-    fn from(full: Bytes) -> Self {
-        Self(Kind::Full(Full::new(full)))
-    }
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let (remaining, chunks) = match &mut self.0 {
-            Kind::Full(full) => {
-                let infallible = |error: Infallible| match error {};
-                return Pin::new(full).poll_frame(cx).map_err(infallible);
-            }
-            Kind::Stream { remaining: Some(0), .. } => return Poll::Ready(None),
-            Kind::Stream { remaining, chunks, .. } => (remaining, chunks),
-        };
-        let chunk = match ready!(chunks.poll_next_unpin(cx)) {
-            None if remaining.is_none() => return Poll::Ready(None),
-            chunk => chunk.unwrap_or(Err(BodyError)),
-        };
-        Poll::Ready(Some(chunk.and_then(|chunk| {
-            if let Some(remaining) = remaining {
-                *remaining = remaining.checked_sub(chunk.len() as u64).ok_or(BodyError)?;
-            }
-            Ok(Frame::data(chunk))
-        })))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match &self.0 {
-            Kind::Full(full) => full.is_end_stream(),
-            Kind::Stream { remaining, .. } => *remaining == Some(0),
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match &self.0 {
-            Kind::Full(full) => full.size_hint(),
-            Kind::Stream { remaining, .. } => {
-                remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt as _;
-
     use super::*;
     use crate::MemoryBudget;
 
     const MIB: usize = 1 << 20;
 
-    fn full(bytes: usize) -> ResponseBody {
-        Bytes::from(vec![b'x'; bytes]).into()
-    }
-
-    async fn collected_len(body: ResponseBody) -> Result<usize, BodyError> {
-        body.collect().await.map(|collected| collected.to_bytes().len())
+    async fn collect(response: Response) -> Bytes {
+        response.into_body().collect().await.unwrap().to_bytes()
     }
 
     #[tokio::test]
     async fn large_body_holds_memory_until_dropped() {
         let budget = MemoryBudget::standalone(8 * MIB);
-        let body = || full(3 * MIB);
-        let first = body().with_reservation(budget.reservation()).unwrap();
-        let second = body().with_reservation(budget.reservation());
-        assert!(body().with_reservation(budget.reservation()).is_err());
-        assert!(full(100).with_reservation(budget.reservation()).is_ok());
+        let reserve =
+            |bytes| with_reservation(Response::new(vec![b'x'; bytes].into()), budget.reservation());
+        let first = reserve(3 * MIB).unwrap();
+        let second = reserve(3 * MIB);
+        assert!(reserve(3 * MIB).is_err());
+        assert!(reserve(100).is_ok());
         drop(second);
-        let bytes = first.collect().await.unwrap().to_bytes();
+        let bytes = collect(first).await;
         assert_eq!((bytes.len(), bytes[7]), (3 * MIB, b'x'));
-        assert!(full(6 * MIB).with_reservation(budget.reservation()).is_err());
+        assert!(reserve(6 * MIB).is_err());
         drop(bytes);
-        assert!(full(6 * MIB).with_reservation(budget.reservation()).is_ok());
+        assert!(reserve(6 * MIB).is_ok());
     }
 
     #[tokio::test]
     async fn streamed_body_reserves_only_buffered_bytes() {
         let budget = MemoryBudget::standalone(8 * MIB);
         let chunks = stream::iter((0..64).map(|_| Ok(Bytes::from(vec![7; MIB]))));
-        let body = ResponseBody::from_chunks(64 << 20, 2 * MIB, chunks)
-            .with_reservation(budget.reservation())
-            .unwrap();
-        assert_eq!(body.size_hint().exact(), Some(64 << 20));
+        let response = stream_response(64 << 20, 2 * MIB, chunks);
+        let response = with_reservation(response, budget.reservation()).unwrap();
+        assert_eq!(response.headers()[header::CONTENT_LENGTH], (64 * MIB).to_string());
         assert!(budget.reservation().try_resize(6 * MIB).is_ok());
         assert!(budget.reservation().try_resize(7 * MIB).is_err());
-        assert_eq!(collected_len(body).await, Ok(64 * MIB));
+        assert_eq!(collect(response).await.len(), 64 * MIB);
         assert!(budget.reservation().try_resize(8 * MIB).is_ok());
-    }
-
-    #[tokio::test]
-    async fn stream_with_wrong_length_or_error_fails() {
-        let chunks = |bytes, chunks: Vec<Result<Bytes, BodyError>>| {
-            ResponseBody::from_chunks(bytes, MIB, stream::iter(chunks))
-        };
-        let chunk = || Ok(Bytes::from_static(b"abc"));
-        assert_eq!(collected_len(chunks(6, vec![chunk(), chunk()])).await, Ok(6));
-        for invalid in
-            [vec![chunk()], vec![chunk(), Err(BodyError)], vec![chunk(), chunk(), chunk()]]
-        {
-            assert_eq!(collected_len(chunks(7, invalid)).await, Err(BodyError));
-        }
-        assert_eq!(collected_len(chunks(0, Vec::new())).await, Ok(0));
     }
 }

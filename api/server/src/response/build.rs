@@ -1,13 +1,14 @@
 //! Helpers that build HTTP responses.
 
+use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
-use crate::{BodyError, ResponseBody};
+use crate::BodyError;
 
-/// An HTTP response with a [`ResponseBody`].
-pub type HttpResponse = Response<ResponseBody>;
+/// An HTTP response. This is axum's `Response` type.
+pub type HttpResponse = Response<Body>;
 
 /// Builds a JSON response.
 pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
@@ -24,7 +25,7 @@ pub fn sse_response(
     events: impl futures_util::Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
 ) -> HttpResponse {
     let mut response = bytes_response(StatusCode::OK, "text/event-stream", Bytes::new());
-    *response.body_mut() = ResponseBody::from_stream(events);
+    *response.body_mut() = Body::from_stream(events);
     // Disable response buffering in nginx. Otherwise, an nginx proxy collects several kilobytes of
     // events before it forwards them.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -37,7 +38,7 @@ pub fn bytes_response(
     content_type: &'static str,
     body: impl Into<Bytes>,
 ) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::from(body.into()));
+    let mut response = Response::new(Body::from(body.into()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use axum::response::IntoResponse;
 use heliograph_cluster_api::{
     RelayError,
     blobs::BlobError,
@@ -10,6 +11,10 @@ use heliograph_cluster_api::{
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use serde::Serialize;
 use serde_json::{Map, Value};
+use utoipa::{
+    PartialSchema, ToSchema,
+    openapi::{RefOr, Schema, schema::AdditionalProperties},
+};
 
 use crate::{
     HttpResponse, LimitPolicy, ProblemCode, RateLimitStatus, bytes_response, codes,
@@ -32,7 +37,7 @@ const CONNECTION_CLOSING_CODES: [ProblemCode; 5] = [
 ];
 
 /// A validation error for one request field.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct FieldError {
     /// Name of the invalid field, parameter or header.
     pub field: &'static str,
@@ -54,18 +59,38 @@ pub struct Problem {
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-#[derive(Serialize)]
+/// An error, with its cause and a suggested fix (RFC 9457).
+///
+/// Some codes add members of their own, which the API reference lists with the code.
+#[derive(Serialize, ToSchema)]
 struct ProblemDocument<'a> {
+    /// A URN that identifies the code.
     r#type: String,
+    /// A short summary, which is the same for every occurrence of the code.
     title: &'a str,
+    /// The HTTP status.
     status: u16,
+    /// An explanation of the error and how to fix it.
     detail: &'a str,
+    /// A stable, machine-readable error code.
     code: &'a str,
+    /// The invalid fields, if the code is `validation_failed`.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    #[schema(value_type = Vec<FieldError>, inline, required = false)]
     errors: &'a [FieldError],
-    #[serde(flatten)]
-    extensions: &'a Map<String, Value>,
 }
+
+impl PartialSchema for Problem {
+    fn schema() -> RefOr<Schema> {
+        let mut schema = ProblemDocument::schema();
+        if let RefOr::T(Schema::Object(object)) = &mut schema {
+            object.additional_properties = Some(AdditionalProperties::FreeForm(true).into());
+        }
+        schema
+    }
+}
+
+impl ToSchema for Problem {}
 
 impl From<ProblemCode> for Problem {
     fn from(code: ProblemCode) -> Self {
@@ -219,19 +244,31 @@ impl Problem {
         self.retry_after
     }
 
-    /// Converts the problem into an HTTP response.
-    pub fn into_response(self) -> HttpResponse {
-        let status = self.code.status();
-        let document = ProblemDocument {
+    /// Returns the response body.
+    pub(crate) fn document(&self) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Extended<'a> {
+            #[serde(flatten)]
+            standard: ProblemDocument<'a>,
+            #[serde(flatten)]
+            extensions: &'a Map<String, Value>,
+        }
+        let standard = ProblemDocument {
             r#type: format!("urn:heliograph:problem:{}", self.code.as_str()),
             title: self.code.title(),
-            status: status.as_u16(),
+            status: self.code.status().as_u16(),
             detail: self.detail_text(),
             code: self.code.as_str(),
             errors: &self.errors,
-            extensions: &self.extensions,
         };
-        let body = serde_json::to_vec(&document).expect("a problem document serializes to JSON");
+        Extended { standard, extensions: &self.extensions }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> HttpResponse {
+        let status = self.code.status();
+        let body = serde_json::to_vec(&self.document()).expect("a problem serializes to JSON");
         let mut response = bytes_response(status, "application/problem+json", body);
         let headers = response.headers_mut();
         if let Some(seconds) = self.retry_after {

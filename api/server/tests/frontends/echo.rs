@@ -11,19 +11,21 @@ use std::{
     time::Duration,
 };
 
+use axum::extract::State;
+use bytes::Bytes;
 use heliograph_cluster_api::entities::{
     ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Transaction, TxnError,
 };
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Io, Port, Problem, RequestContext, Security,
-    ServerBuilder, json_response,
+    Frontend, FrontendContext, IdempotencyHeader, Io, Json, Path, Port, Problem, RequestBody,
+    Security, ServerBuilder, codes, problems,
 };
 use heliograph_websocket::{self as websocket, Protocol, SendBuffer, codec::Flow};
-use http::{Method, StatusCode};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::Instant,
 };
+use utoipa_axum::routes;
 
 /// A test frontend that echoes what it receives. The fields are the address and the TLS settings of
 /// its own listener.
@@ -39,9 +41,7 @@ impl Frontend for EchoFrontend {
         let config = websocket::WebSocketConfig::default();
         builder
             .routes(Port::Client)
-            .post("/echo/{who}", "echo", &state, EchoState::echo)
-            .route(Method::PUT, "/echo/{who}", "echo", &state, EchoState::echo)
-            .get("/echo/{who}", "echoed", &state, EchoState::get_count)
+            .add("echo", &state, routes!(echo, echo_again, get_count))
             .websocket("/echo", "echo", config, &state, |state, _| {
                 Ok(Box::new(EchoProtocol { state: Arc::clone(state), pending: None }))
             });
@@ -77,25 +77,50 @@ impl Frontend for EchoFrontend {
 
 struct EchoState(Entities);
 
+problems!(ClusterProblems: codes::NOT_READY, codes::UNAVAILABLE);
+
+/// Echo the request body and count it.
+#[utoipa::path(
+    post,
+    path = "/echo/{who}",
+    params(IdempotencyHeader),
+    request_body(content = String, content_type = "text/plain"),
+    responses((status = 200, body = String), codes::LENGTH_REQUIRED, ClusterProblems),
+)]
+async fn echo(
+    State(state): State<Arc<EchoState>>,
+    Path(who): Path<String>,
+    idempotency: IdempotencyHeader,
+    body: RequestBody,
+) -> Result<Bytes, Problem> {
+    let body = body.bytes(1000).await?;
+    state.increment(&who, idempotency.key(&who, &state.0)?).await?;
+    Ok(body)
+}
+
+/// Echo the request body with another method.
+#[utoipa::path(put, path = "/echo/{who}", responses((status = 200, body = String)))]
+async fn echo_again(
+    state: State<Arc<EchoState>>,
+    who: Path<String>,
+    idempotency: IdempotencyHeader,
+    body: RequestBody,
+) -> Result<Bytes, Problem> {
+    echo(state, who, idempotency, body).await
+}
+
+/// Get the number of echoes.
+#[utoipa::path(get, path = "/echo/{who}", responses((status = 200, body = i64), ClusterProblems))]
+async fn get_count(
+    State(state): State<Arc<EchoState>>,
+    Path(who): Path<String>,
+) -> Result<Json<i64>, Problem> {
+    let count =
+        |txn: &mut Transaction<'_>| Ok::<_, TxnError>(txn.get("echoed")?.unwrap_or_default());
+    Ok(Json(state.0.read(&entity(&who), deadline(), count).await?))
+}
+
 impl EchoState {
-    async fn echo(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let name = ctx.path_param("who").unwrap_or_default().to_owned();
-        let body = ctx.body(1000).await?;
-        self.increment(&name, ctx.idempotency_key(&name, &self.0)?).await?;
-        Ok(HttpResponse::new(body.into()))
-    }
-
-    async fn get_count(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let entity = entity(ctx.path_param("who").unwrap_or_default());
-        let count: i64 = self
-            .0
-            .read(&entity, deadline(), |txn| {
-                Ok::<_, TxnError>(txn.get("echoed")?.unwrap_or_default())
-            })
-            .await?;
-        Ok(json_response(StatusCode::OK, &count))
-    }
-
     async fn increment(
         &self,
         name: &str,

@@ -4,6 +4,7 @@
 
 mod echo;
 mod limits;
+mod routing;
 mod supervision;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
@@ -70,9 +71,15 @@ impl TestNode {
         let listen = "127.0.0.1:0".parse().unwrap();
         let tls = Security::Tls(tls);
         let port = ListenerConfig { limits, ..ListenerConfig::new(listen, tls.clone()) };
-        let (server, stop) =
-            start_server(vec![Box::new(EchoFrontend(dedicated_addr, tls)), Box::new(health)], port)
-                .unwrap();
+        let (server, stop) = start_server(
+            vec![
+                Box::new(EchoFrontend(dedicated_addr, tls)),
+                Box::new(health),
+                Box::new(routing::RoutingFrontend),
+            ],
+            port,
+        )
+        .unwrap();
         Self { server, root: generated.cert.der().clone(), dedicated_addr, stop: stop.drop_guard() }
     }
 
@@ -288,7 +295,7 @@ async fn start_rejects_duplicate_routes_missing_guard_and_plaintext_quic() {
     let echo = || Box::new(EchoFrontend(free_addr(), Security::Plaintext)) as Box<dyn Frontend>;
     let conflict = start_server(vec![echo(), echo()], port()).unwrap_err();
     let ServerStartError::DuplicateRegistration(conflict) = conflict else { panic!("{conflict}") };
-    assert_eq!((conflict.resource.as_str(), conflict.frontend), ("POST /echo/{who}", "echo"));
+    assert_eq!((conflict.resource.as_str(), conflict.frontend), ("GET /echo/{who}", "echo"));
     let config = ServerConfig { client: port(), admin: Some(port()), health: None };
     let unguarded =
         Server::start(config, heliograph_testkit::cluster(), [], CancellationToken::new());

@@ -1,0 +1,139 @@
+//! The client that sent a request, and the resources that the server grants to it.
+
+use std::{
+    convert::Infallible,
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+};
+
+use axum::extract::FromRequestParts;
+use http::{Extensions, HeaderMap, request::Parts};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::{
+    ClientAddr, MemoryBudget, MemoryReservation, Origin, Problem, Throttle, codes,
+    connection::{admission::ListenerState, forwarded},
+};
+
+/// The direct peer of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct PeerInfo {
+    /// IP address of the client or of the nearest proxy.
+    pub(crate) address: IpAddr,
+    /// The connection's memory budget.
+    pub(crate) budget: MemoryBudget,
+}
+
+/// Extractor for the client's address, origin and resource limits. Clones share their state.
+#[derive(Clone)]
+pub struct ClientContext(Arc<State>);
+
+struct State {
+    listener: Arc<ListenerState>,
+    peer: PeerInfo,
+    /// The IP address whose limits apply, and whether the forwarding headers contradict each other.
+    rate_limit_ip: (IpAddr, bool),
+    origin: Origin,
+    response_headers: Mutex<HeaderMap>,
+    throttle: OnceLock<Arc<dyn Throttle>>,
+}
+
+impl ClientContext {
+    pub(crate) fn new(listener: &Arc<ListenerState>, peer: PeerInfo, headers: &HeaderMap) -> Self {
+        let proxies = &listener.trusted_proxies;
+        Self(Arc::new(State {
+            rate_limit_ip: forwarded::rate_limit_ip(headers, peer.address, proxies),
+            origin: forwarded::request_origin(
+                headers,
+                listener.scheme,
+                Some(peer.address),
+                proxies,
+            ),
+            listener: Arc::clone(listener),
+            peer,
+            response_headers: Mutex::default(),
+            throttle: OnceLock::new(),
+        }))
+    }
+
+    /// Returns the context that the server stored in a request's extensions.
+    pub fn of(extensions: &Extensions) -> &Self {
+        extensions.get().expect("the server adds a ClientContext to every request")
+    }
+
+    /// Returns the client's address for rate and connection limits. If the request came through a
+    /// trusted proxy, the address comes from the forwarding headers.
+    pub fn addr(&self) -> ClientAddr {
+        let (address, is_ambiguous) = self.0.rate_limit_ip;
+        self.0.listener.client_addr_for_ip(address).with_ambiguous(is_ambiguous)
+    }
+
+    /// Returns the scheme and host that the client used, for building URLs in responses.
+    pub fn origin(&self) -> &Origin {
+        &self.0.origin
+    }
+
+    /// Returns the headers that are added to the response, whether the request succeeds or fails.
+    pub fn response_headers(&self) -> MutexGuard<'_, HeaderMap> {
+        self.0.response_headers.lock()
+    }
+
+    /// Applies a bandwidth throttle to the request body and to the body of a successful response.
+    /// Only the first call has an effect.
+    pub fn set_throttle(&self, throttle: Arc<dyn Throttle>) {
+        self.0.throttle.get_or_init(|| throttle);
+    }
+
+    /// Records that this request was rejected by a per-address limit. Logs a warning for the
+    /// operator if the address belongs to a trusted proxy.
+    pub fn record_rejection(&self) {
+        self.0.listener.record_rejection(self.0.rate_limit_ip.0);
+    }
+
+    /// Waits until a connection limit is almost reached and this connection should make room for
+    /// another client. A long poll should then respond and close the connection.
+    pub async fn eviction_requested(&self) {
+        self.0.listener.eviction_requested(Some(self.addr())).await;
+    }
+
+    /// Returns the connection's memory budget.
+    pub fn budget(&self) -> &MemoryBudget {
+        &self.0.peer.budget
+    }
+
+    /// Reserves `bytes` of the client memory budget until the reservation is dropped.
+    ///
+    /// # Errors
+    /// Returns a 503 problem if the budget is exhausted.
+    pub fn reserve_memory(&self, bytes: usize) -> Result<MemoryReservation, Problem> {
+        let mut reservation = self.budget().reservation();
+        reservation.try_resize(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
+        Ok(reservation)
+    }
+
+    /// Returns the listener's maximum request body size, in bytes.
+    pub fn max_body_bytes(&self) -> usize {
+        self.0.listener.limits.max_body_bytes
+    }
+
+    pub(crate) fn throttle(&self) -> Option<&Arc<dyn Throttle>> {
+        self.0.throttle.get()
+    }
+
+    pub(crate) fn listener(&self) -> &ListenerState {
+        &self.0.listener
+    }
+
+    /// Returns the IP address of the client or of the nearest proxy.
+    pub(crate) fn peer_ip(&self) -> IpAddr {
+        self.0.peer.address
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for ClientContext {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&parts.extensions).clone())
+    }
+}

@@ -1,0 +1,286 @@
+//! Runs the requests of one listener through its axum router, with the checks, headers and metrics
+//! that all routes share.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    RequestPartsExt as _, Router,
+    extract::{MatchedPath, OriginalUri, RawPathParams, Request, State},
+    middleware::{self, Next},
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use heliograph_websocket::{self as websocket, FastRng};
+use http::{HeaderValue, Method, StatusCode, header, request::Parts};
+use metrics::counter;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tower::ServiceExt as _;
+use tower_http::cors::{AllowHeaders, Any, CorsLayer};
+
+use crate::{
+    ConnectionContext, Problem, Scheme, codes,
+    http::{
+        client::ClientContext,
+        routes::{AuditEvent, AuditSink, PortRoutes, Resource},
+        upgrade::{self, PendingUpgrade, UpgradeRequest},
+    },
+    limits::connections::ConnectionPermit,
+    metrics::{self as names, REQUESTS},
+    response::body::throttled,
+};
+
+/// `Strict-Transport-Security` value that makes browsers use only HTTPS for 1 year (RFC 6797).
+const HSTS_VALUE: &str = "max-age=31536000";
+/// Response headers that scripts on other origins may read.
+const EXPOSED_HEADERS: &str = "Retry-After, RateLimit, RateLimit-Policy, WWW-Authenticate, \
+                               Accept-Ranges, Content-Disposition, Content-Range, ETag";
+/// Time for which a browser may cache a CORS preflight response. No browser allows more.
+const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The HTTP service of one listener.
+pub(crate) struct Dispatcher {
+    router: Router,
+    policy: Arc<Policy>,
+}
+
+/// The state of the middleware that runs around every handler.
+struct Policy {
+    routes: PortRoutes,
+    /// Whether any origin may call the API. This is safe because requests are authorized by a
+    /// header, never by a cookie.
+    cors_enabled: bool,
+    entropy: Mutex<FastRng>,
+}
+
+impl Dispatcher {
+    pub(crate) fn new(mut routes: PortRoutes, cors_enabled: bool) -> Arc<Self> {
+        for resource in routes.resources.values() {
+            // Create each route's request counters for status 500 and 503 with a value of zero,
+            // because alerts depend on these series.
+            for status in ["500", "503"] {
+                counter!(REQUESTS, "route" => resource.name, "status" => status).increment(0);
+            }
+        }
+        let mut router = routes
+            .take_router()
+            .method_not_allowed_fallback(async || Problem::from(codes::METHOD_NOT_ALLOWED));
+        if cors_enabled {
+            router = router.layer(cors_layer());
+        }
+        let entropy = Mutex::new(FastRng::from_os_rng());
+        let policy = Arc::new(Policy { routes, cors_enabled, entropy });
+        // `with_state` builds the services now, instead of once per request.
+        let router = router
+            .layer(middleware::from_fn_with_state(Arc::clone(&policy), around))
+            .with_state(());
+        Arc::new(Self { router, policy })
+    }
+
+    /// Handles one request, whose extensions must contain a [`ClientContext`].
+    pub(crate) async fn handle(&self, mut request: Request) -> Response {
+        collapse_slashes(&mut request);
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        response
+    }
+
+    /// Builds the response for a request that was rejected before it reached a handler.
+    pub(crate) fn reject(&self, problem: Problem) -> Response {
+        self.policy.reject(problem)
+    }
+
+    /// Returns `true` if the path is a health probe.
+    pub(crate) fn is_probe(&self, path: &str) -> bool {
+        self.policy.routes.resources.get(path).is_some_and(|resource| resource.is_probe)
+    }
+}
+
+fn cors_layer() -> CorsLayer {
+    let exposed = EXPOSED_HEADERS.split(", ").map(|name| name.parse().expect("a valid name"));
+    CorsLayer::new()
+        .allow_origin(Any)
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(exposed.collect::<Vec<_>>())
+        .max_age(PREFLIGHT_MAX_AGE)
+        // Only preflight responses depend on the request, and HTTP caches do not store those.
+        .vary([])
+}
+
+/// Collapses repeated slashes. A base URL with a trailing slash produces paths such as `//api`.
+fn collapse_slashes(request: &mut Request) {
+    let uri = request.uri();
+    if !uri.path().contains("//") {
+        return;
+    }
+    let segments: Vec<&str> = uri.path().split('/').filter(|part| !part.is_empty()).collect();
+    let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
+    if let Ok(collapsed) = format!("/{}{query}", segments.join("/")).parse() {
+        let original = std::mem::replace(request.uri_mut(), collapsed);
+        request.extensions_mut().insert(OriginalUri(original));
+    }
+}
+
+/// Sends an audit event when dropped, so that canceled requests are recorded too.
+struct AuditGuard<'a> {
+    sink: &'a AuditSink,
+    event: AuditEvent,
+}
+
+impl Drop for AuditGuard<'_> {
+    fn drop(&mut self) {
+        (self.sink)(self.event);
+    }
+}
+
+/// The middleware around every handler. It runs after axum has matched the path.
+async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next) -> Response {
+    let start = Instant::now();
+    let (mut parts, body) = request.into_parts();
+    let client = ClientContext::of(&parts.extensions).clone();
+    let path = parts.extensions.get::<MatchedPath>();
+    let resource = path.and_then(|path| policy.routes.resources.get(path.as_str()));
+    let mut audit_guard = policy.audit_guard(resource, &mut parts).await;
+    let mut response = match policy.admit(resource, &parts, &client) {
+        Err(problem) => policy.reject(problem),
+        // A path can serve both a web page and WebSocket upgrades.
+        Ok((resource, permit))
+            if !resource.protocols.is_empty() && upgrade::is_requested(&parts) =>
+        {
+            let upgrade = policy.upgrade(resource, &parts, &client, permit);
+            upgrade.unwrap_or_else(|problem| policy.reject(problem))
+        }
+        Ok((resource, _permit)) => {
+            call_handler(resource, &client, Request::from_parts(parts, body), next).await
+        }
+    };
+    let headers = response.headers_mut();
+    headers.extend(std::mem::take(&mut *client.response_headers()));
+    if resource.is_some_and(|resource| resource.is_probe) {
+        headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+        headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);
+    } else if policy.cors_enabled && client.origin().scheme == Scheme::Tls {
+        headers.insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS_VALUE));
+    }
+    let status = response.status().as_u16();
+    if let Some(audit_guard) = &mut audit_guard {
+        audit_guard.event.status = Some(status);
+    }
+    let name = resource.map_or("none", |resource| resource.name);
+    names::record_request(name, status, start.elapsed().as_secs_f64());
+    response
+}
+
+/// Calls the handler within the frontend's CPU budget and the client's bandwidth limit.
+async fn call_handler(
+    resource: &Resource,
+    client: &ClientContext,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_options = request.method() == Method::OPTIONS;
+    let mut response = match resource.cpu.is_limited() {
+        // Box the CPU-limited future. Otherwise it would also enlarge the futures of routes that
+        // have no CPU limit.
+        true => Box::pin(resource.cpu.limit_request(Some(client.addr()), next.run(request))).await,
+        false => next.run(request).await,
+    };
+    if is_options {
+        // The CORS layer does not know the methods of each path, and not every port has one.
+        let (mut head, _) = response.into_parts();
+        head.status = StatusCode::NO_CONTENT;
+        head.headers.remove(header::CONTENT_TYPE);
+        head.headers.insert(header::ALLOW, resource.allow_header());
+        head.headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, resource.allow_header());
+        return head.into_response();
+    }
+    if response.status() == StatusCode::METHOD_NOT_ALLOWED {
+        response.headers_mut().insert(header::ALLOW, resource.allow_header());
+    }
+    match client.throttle() {
+        Some(throttle) if response.status().is_success() => throttled(response, throttle),
+        _ => response,
+    }
+}
+
+impl Policy {
+    /// Builds the response for a request that does not pass through the CORS layer.
+    fn reject(&self, problem: Problem) -> Response {
+        let cors_headers = [
+            (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
+            (header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS),
+        ];
+        (self.cors_enabled.then_some(cors_headers), problem).into_response()
+    }
+
+    /// Returns an audit guard if the request can change state. Public routes never change state and
+    /// are not audited.
+    async fn audit_guard(
+        &self,
+        resource: Option<&Resource>,
+        parts: &mut Parts,
+    ) -> Option<AuditGuard<'_>> {
+        let (sink, resource) = (self.routes.audit_sink.as_ref()?, resource?);
+        if resource.is_public || parts.method.is_safe() || !resource.methods.contains(&parts.method)
+        {
+            return None;
+        }
+        let params = parts.extract::<RawPathParams>().await.ok();
+        let node = params.iter().flatten().find(|(name, _)| *name == "node");
+        let node = node.and_then(|(_, node)| node.parse().ok());
+        Some(AuditGuard { sink, event: AuditEvent { route: resource.name, node, status: None } })
+    }
+
+    /// Checks the port's guard, the path, and the bans and limits for the client's address.
+    fn admit<'a>(
+        &self,
+        resource: Option<&'a Resource>,
+        parts: &Parts,
+        client: &ClientContext,
+    ) -> Result<(&'a Resource, Option<ConnectionPermit>), Problem> {
+        let is_public = resource.is_some_and(|resource| resource.is_public);
+        if let Some(guard) = self.routes.guard.as_ref().filter(|_| !is_public) {
+            guard(parts)?;
+        }
+        let resource = resource.ok_or(codes::NOT_FOUND)?;
+        // Do not apply bans and per-address limits to health probes. A proxy's health check must
+        // succeed even if the clients behind the proxy exceed their limits.
+        if resource.is_probe {
+            return Ok((resource, None));
+        }
+        Ok((resource, client.listener().admit_request(&parts.headers, client.peer_ip())?))
+    }
+
+    fn upgrade(
+        &self,
+        resource: &Resource,
+        parts: &Parts,
+        client: &ClientContext,
+        permit: Option<ConnectionPermit>,
+    ) -> Result<Response, Problem> {
+        let mut response = upgrade::accept(parts)?;
+        let (protocol, is_negotiated) =
+            upgrade::select_protocol(&parts.headers, &resource.protocols);
+        let (budget, origin) = (client.budget().clone(), client.origin().clone());
+        let (response_headers, client_addr) = (response.headers_mut(), client.addr());
+        let upgrade =
+            UpgradeRequest { request: parts, response_headers, budget, origin, client_addr };
+        let handler = (protocol.accept)(upgrade)?;
+        if is_negotiated {
+            let name = HeaderValue::from_static(protocol.name);
+            response_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, name);
+        }
+        let (config, entropy) = (Arc::clone(&protocol.config), self.entropy.lock().fork());
+        let cpu = protocol.cpu.clone();
+        let on_upgrade =
+            Box::new(move |stream, read_buf: Bytes, conn: ConnectionContext| -> BoxFuture<_> {
+                let host = upgrade::WebSocketHost::new(conn, permit);
+                let connection = websocket::WebSocketConnection::new(
+                    stream, &read_buf, config, handler, host, entropy,
+                );
+                cpu.limit(client_addr, Box::pin(connection))
+            });
+        response.extensions_mut().insert(PendingUpgrade::new(on_upgrade));
+        Ok(response)
+    }
+}
