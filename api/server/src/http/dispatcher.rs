@@ -155,7 +155,9 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
         }
     };
     let headers = response.headers_mut();
-    headers.extend(std::mem::take(&mut *client.response_headers()));
+    for (name, value) in client.response_headers().iter() {
+        headers.append(name, value.clone());
+    }
     if resource.is_some_and(|resource| resource.is_probe) {
         headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
         headers.remove(header::ACCESS_CONTROL_EXPOSE_HEADERS);
