@@ -10,6 +10,7 @@
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use subtle::ConstantTimeEq;
@@ -19,7 +20,6 @@ use tokio::{
     sync::{Semaphore, mpsc},
     time::timeout,
 };
-use tokio_util::sync::CancellationToken;
 
 /// The first bytes that a node sends on a new tripwire (the TCP connection for crash detection).
 /// The last of these bytes is the protocol version. The node sends its authentication token next.
@@ -136,21 +136,16 @@ impl Listener {
         TokenRegistration { listener: Arc::clone(self), token, streams }
     }
 
-    /// Accepts and authenticates connections until `shutdown` is canceled.
-    pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+    /// Accepts and authenticates connections on tasks that `tasks` owns. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
         loop {
-            let accepted = tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                accepted = self.listener.accept() => accepted,
-            };
-            match accepted {
+            match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let Ok(permit) = Arc::clone(&self.handshake_permits).try_acquire_owned() else {
                         continue;
                     };
                     let listener = Arc::clone(&self);
-                    tokio::spawn(async move {
+                    tasks.spawn("tripwire-handshake", async move {
                         let result =
                             timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
                         if !matches!(result, Ok(Ok(()))) {
@@ -291,7 +286,7 @@ mod tests {
     {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());
         let address = listener.listener.local_addr().unwrap();
-        tokio::spawn(Arc::clone(&listener).run(CancellationToken::new()));
+        tokio::spawn(Arc::clone(&listener).run(Supervisor::default()));
         let token = Token::random().unwrap();
         let mut registration = listener.register(token.clone());
         let client = dial(address, UNSPECIFIED_ADDR, &token).await.unwrap();

@@ -24,6 +24,7 @@ mod tls;
 use std::{collections::BTreeMap, future::ready, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
+use heliograph_tasks::Supervisor;
 use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Endpoint, Incoming, VarInt};
 use rand::{SeedableRng, rngs::StdRng};
@@ -31,7 +32,7 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{Duration, Instant, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 pub use self::config::{BindError, MAX_CALLS_PER_PEER, QuicConfig, QuicLimits};
 pub(crate) use self::config::{IDLE_TIMEOUT, MAX_LANE_FRAMES};
@@ -99,7 +100,11 @@ pub(crate) struct Shared {
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
     /// Canceled when the network shuts down.
     shutdown: CancellationToken,
-    tasks: TaskTracker,
+    /// The accept loops, handshakes and served calls, which are canceled at shutdown.
+    tasks: Supervisor,
+    /// The tasks that manage connections. They are not canceled, because they must close their
+    /// connections in order. They return when their peer is removed.
+    peer_tasks: Supervisor,
     /// Random number generator for backoff jitter.
     rng: Mutex<StdRng>,
     metrics: Arc<Metrics>,
@@ -123,6 +128,7 @@ impl QuicNetwork {
             operation: "cannot create the QUIC endpoint",
             source,
         })?;
+        let shutdown = CancellationToken::new();
         let shared = Arc::new(Shared {
             node: config.node,
             cluster_id: config.cluster_id,
@@ -135,14 +141,15 @@ impl QuicNetwork {
             tripwires: Arc::new(tripwires),
             peers: RwLock::default(),
             handler: watch::Sender::new(None),
-            shutdown: CancellationToken::new(),
-            tasks: TaskTracker::new(),
+            tasks: Supervisor::new(shutdown.clone()),
+            peer_tasks: Supervisor::default(),
+            shutdown,
             rng: Mutex::new(StdRng::from_os_rng()),
             metrics: Arc::new(Metrics::new()),
         });
         let tripwires = Arc::clone(&shared.tripwires);
-        shared.tasks.spawn(tripwires.run(shared.shutdown.clone()));
-        shared.tasks.spawn(accept_loop(Arc::clone(&shared)));
+        shared.tasks.spawn_permanent("tripwire-accept", tripwires.run(shared.tasks.clone()));
+        shared.tasks.spawn_permanent("peer-accept", accept_loop(Arc::clone(&shared)));
         Ok(Arc::new(Self { shared }))
     }
 
@@ -159,6 +166,16 @@ impl QuicNetwork {
         *shared.client_config.write() = settings.client;
         shared.endpoint.set_server_config(Some(settings.server));
         Ok(())
+    }
+
+    /// Waits until a task that the network needs has failed, and returns the task's name. The node
+    /// must then shut down.
+    pub async fn failed(&self) -> &'static str {
+        tokio::select! {
+            biased; // The order does not matter.
+            task = self.shared.tasks.failed() => task,
+            task = self.shared.peer_tasks.failed() => task,
+        }
     }
 
     /// Returns the listen address, including the actual port if port 0 was configured.
@@ -254,6 +271,7 @@ impl Network for QuicNetwork {
         Box::pin(async move {
             let closed = timeout(SHUTDOWN_TIMEOUT, async {
                 shared.tasks.wait().await;
+                shared.peer_tasks.wait().await;
                 shared.endpoint.wait_idle().await;
             });
             if closed.await.is_err() {
@@ -307,16 +325,17 @@ impl Shared {
         let removed = self.shutdown.child_token();
         let (peer, commands) = Peer::new(node, address, self.limits.max_calls_per_peer, removed);
         let (shared, task_peer) = (Arc::clone(self), Arc::clone(&peer));
-        self.tasks.spawn(async move {
+        self.peer_tasks.spawn_critical("peer-actor", async move {
             let Some(handler) = shared.wait_for_handler(&task_peer.removed).await else { return };
             if shared.node < node {
                 for kind in [LinkKind::Control, LinkKind::Bulk] {
-                    let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
-                    shared.tasks.clone().spawn(peer_actor::dial_loop(shared, peer, kind));
+                    let dial =
+                        peer_actor::dial_loop(Arc::clone(&shared), Arc::clone(&task_peer), kind);
+                    shared.peer_tasks.spawn_critical("peer-dial", dial);
                 }
             } else {
-                let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
-                shared.tasks.clone().spawn(peer_actor::dial_back_loop(shared, peer));
+                let dial = peer_actor::dial_back_loop(Arc::clone(&shared), Arc::clone(&task_peer));
+                shared.peer_tasks.spawn_critical("peer-dial-back", dial);
             }
             peer_actor::run(shared, task_peer, commands, handler).await;
         });
@@ -343,7 +362,6 @@ impl Shared {
             peer.disconnect(CloseCode::Shutdown);
         }
         drop(peers);
-        self.tasks.close();
         // The handler may own this network, which would form a reference cycle. Drop the handler,
         // so that both can be freed.
         self.handler.send_replace(None);
@@ -354,13 +372,7 @@ impl Shared {
 /// Accepts incoming connections until the network shuts down.
 async fn accept_loop(shared: Arc<Shared>) {
     let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
-    loop {
-        let incoming = tokio::select! {
-            biased;
-            () = shared.shutdown.cancelled() => return,
-            incoming = shared.endpoint.accept() => incoming,
-        };
-        let Some(incoming) = incoming else { return };
+    while let Some(incoming) = shared.endpoint.accept().await {
         let permit = Arc::clone(&handshakes).try_acquire_owned();
         let is_serving = shared.handler.borrow().is_some();
         let (Ok(permit), true) = (permit, is_serving) else {
@@ -379,7 +391,7 @@ async fn accept_loop(shared: Arc<Shared>) {
             continue;
         }
         let task_shared = Arc::clone(&shared);
-        shared.tasks.spawn(async move {
+        shared.tasks.spawn("peer-handshake", async move {
             accept_connection(&task_shared, incoming).await;
             drop(permit);
         });

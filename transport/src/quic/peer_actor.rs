@@ -125,15 +125,17 @@ impl PeerActor {
             handler: Arc::clone(&self.handler),
             call_permits: Arc::clone(&self.peer.call_permits),
             metrics: Arc::clone(&shared.metrics),
+            tasks: shared.tasks.clone(),
         };
         let (peer, task_link) = (Arc::clone(&self.peer), Arc::clone(&link));
-        shared.tasks.spawn(async move {
+        shared.peer_tasks.spawn_critical("peer-link", async move {
             task_link.run(streams, service).await;
             peer.send(PeerCommand::LinkDown(task_link)).await;
         });
         if let Some(tripwire_source) = tripwire_source {
             let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
-            self.shared.tasks.spawn(monitor_tripwire(shared, peer, link, tripwire_source));
+            let monitor = monitor_tripwire(shared, peer, link, tripwire_source);
+            self.shared.peer_tasks.spawn_critical("tripwire-monitor", monitor);
         }
     }
 

@@ -10,9 +10,10 @@ use crate::support::{
 };
 use bytes::Bytes;
 use heliograph_transport::{
-    BindError, CallError, Capabilities, Identity, IdentityError, Lane, Network, NodeId, PeerEvent,
-    QuicConfig, QuicLimits, QuicNetwork,
+    BindError, BoxFuture, CallError, Capabilities, Handler, Identity, IdentityError, Lane, Network,
+    NodeId, PeerEvent, QuicConfig, QuicLimits, QuicNetwork,
 };
+use tokio::time::{Instant, timeout_at};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_connects_by_hostname_and_after_address_change() {
@@ -102,6 +103,37 @@ async fn handler_panic_fails_only_that_call() {
             "the connection should stay open"
         );
     }
+}
+
+/// A handler that panics when a peer connects.
+struct PanickingHandler;
+
+impl Handler for PanickingHandler {
+    fn call(
+        self: Arc<Self>,
+        _: NodeId,
+        _: Lane,
+        _: Bytes,
+        _: Instant,
+    ) -> BoxFuture<'static, Option<Bytes>> {
+        Box::pin(async { None })
+    }
+
+    fn notify(&self, _: NodeId, _: Lane, _: Bytes) {}
+
+    fn on_peer_event(&self, _: PeerEvent) {
+        panic!("injected panic");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn panic_in_peer_actor_fails_network() {
+    let mut harness = QuicHarness::new(10);
+    let network = harness.bind_with(NodeId(1), 0, QuicLimits::default(), test_capabilities());
+    network.serve(Arc::new(PanickingHandler));
+    let two = harness.start_node(2, &[1]);
+    network.set_peers(vec![(two.id, harness.address(two.id))]);
+    assert_eq!(timeout_at(test_deadline(), network.failed()).await, Ok("peer-actor"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,6 +12,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use heliograph_tasks::report_failure;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
     net::TcpStream,
@@ -240,7 +241,10 @@ impl Link {
             Some(Ok(code)) => code,
             // A task that reads or writes the connection's streams panicked, so the connection must
             // close.
-            Some(Err(_)) | None => Some(CloseCode::Internal),
+            Some(Err(_)) | None => {
+                report_failure("peer-stream", "panicked");
+                Some(CloseCode::Internal)
+            }
         };
         if let Some(code) = code {
             if code.is_violation() {

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::CatchUnwind};
+use heliograph_tasks::Supervisor;
 use quinn::RecvStream;
 use tokio::{
     sync::Semaphore,
@@ -42,6 +43,8 @@ pub(crate) struct InboundContext {
     /// Limits the concurrent calls served for this peer across all of its connections.
     pub(crate) call_permits: Arc<Semaphore>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Owns the calls that do not complete immediately.
+    pub(crate) tasks: Supervisor,
 }
 
 /// Reads and dispatches frames from the QUIC stream with this `index` until the connection closes.
@@ -139,7 +142,7 @@ async fn serve_call(
             Ok(()) | Err(super::writer::PushError::Closed) => {}
             Err(super::writer::PushError::Full(payload)) => {
                 let (link, metrics) = (Arc::clone(link), Arc::clone(&context.metrics));
-                tokio::spawn(async move {
+                context.tasks.spawn("peer-reply", async move {
                     send_reply(&link, index, (header, payload), deadline, &metrics).await;
                     drop(permit);
                 });
@@ -151,7 +154,7 @@ async fn serve_call(
     // open after the connection has closed.
     let (link, metrics) = (Arc::downgrade(link), Arc::clone(&context.metrics));
     metrics.served_calls.increment(1.0);
-    tokio::spawn(async move {
+    context.tasks.spawn("peer-call", async move {
         complete_call(&link, index, id, response, deadline, &metrics).await;
         metrics.served_calls.decrement(1.0);
         drop(permit);
