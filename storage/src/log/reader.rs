@@ -10,6 +10,7 @@ use futures_channel::oneshot;
 use super::{
     compaction::read_span,
     shared::{ReadPlan, Shared},
+    writer::FailOnPanic,
 };
 use crate::{Error, GroupId, LogEntry, metrics};
 
@@ -37,6 +38,7 @@ impl Reader {
     pub(super) fn spawn(shared: Arc<Shared>) -> std::io::Result<Reader> {
         let (requests, queue) = mpsc::sync_channel::<ReadRequest>(MAX_QUEUED_READS);
         let thread = std::thread::Builder::new().name("log-reader".into()).spawn(move || {
+            let _guard = FailOnPanic(Arc::clone(&shared));
             for request in queue {
                 let result = execute_read(&shared, request.group, request.plan);
                 // The caller may have stopped waiting, which is not an error.
@@ -57,9 +59,8 @@ impl Reader {
     /// Stops the reader thread after it finishes the queued reads.
     pub(super) fn stop(self) {
         drop(self.requests);
-        if self.thread.join().is_err() {
-            tracing::error!("log reader thread panicked");
-        }
+        // A panic of the thread has already been logged.
+        drop(self.thread.join());
     }
 }
 

@@ -75,13 +75,14 @@ struct Maintenance {
     dead_segments: Vec<u64>,
 }
 
-/// A guard that marks the log as failed if the writer thread panics. Without it, the callbacks of
-/// queued writes would never run.
-struct FailOnPanic(Arc<Shared>);
+/// A guard that marks the log as failed if one of its threads panics. The node then handles the
+/// panic like a disk failure.
+pub(super) struct FailOnPanic(pub(super) Arc<Shared>);
 
 impl Drop for FailOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
+            tracing::error!(thread = std::thread::current().name(), "log thread panicked");
             enter_fail_safe(&self.0, &Error::FailSafe, Vec::new());
         }
     }

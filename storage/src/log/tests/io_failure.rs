@@ -1,6 +1,10 @@
 //! Tests of log I/O failures. A failed write or sync is permanent and is never reported as success.
 
-use std::{sync::mpsc, time::Duration};
+use std::{
+    sync::{Arc, mpsc},
+    task::{Context, Wake, Waker},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -257,4 +261,38 @@ fn probe_of_idle_log_syncs_without_adding_record() {
         .expect("the sync should succeed");
     log.close();
     assert_eq!(open_intact(&disk).groups(), []);
+}
+
+#[test]
+fn panic_in_writer_thread_fails_log() {
+    let log = open_intact(&SimDisk::new(1));
+    log.append(A, vec![entry(A, 1, 1, 100)], Box::new(|_| panic!("injected panic")));
+    // Closing the log waits for its threads.
+    log.close();
+    assert!(matches!(log.health(), StoreHealth::FailSafe(Error::FailSafe)));
+}
+
+/// A waker that panics on the thread that completes a read.
+struct PanickingWaker;
+
+impl Wake for PanickingWaker {
+    fn wake(self: Arc<Self>) {
+        panic!("injected panic");
+    }
+}
+
+#[test]
+fn panic_in_reader_thread_fails_log() {
+    let log = open_intact(&SimDisk::new(1));
+    // Write enough to evict the first entry from the cache.
+    (1..=50).try_for_each(|index| append(&log, index)).expect("the writes should succeed");
+    let waker = Waker::from(Arc::new(PanickingWaker));
+    // The waker is called only if the read is still pending when it is polled.
+    let pending_read = (0..10_000).find_map(|_| {
+        let mut read = log.read(A, 1..2, 1 << 20);
+        read.as_mut().poll(&mut Context::from_waker(&waker)).is_pending().then_some(read)
+    });
+    assert!(pending_read.is_some(), "the entry should be read on the reader thread");
+    log.close();
+    assert!(matches!(log.health(), StoreHealth::FailSafe(Error::FailSafe)));
 }
