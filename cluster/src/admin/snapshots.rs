@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{BackupSnapshot, PendingSnapshot};
 use heliograph_storage::{GroupId, SnapshotInfo};
+use heliograph_tasks::Supervisor;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
 use serde_bytes::ByteBuf;
@@ -48,6 +49,7 @@ pub(crate) struct BackupSnapshots {
     /// sent to peers use a separate semaphore, so a backup snapshot never waits for a slow network
     /// link.
     write_permits: Semaphore,
+    tasks: Supervisor,
 }
 
 impl BackupSnapshots {
@@ -55,6 +57,7 @@ impl BackupSnapshots {
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
         barrier: &Arc<BackupBarrier>,
+        tasks: &Supervisor,
     ) -> Arc<Self> {
         Arc::new(Self {
             membership: Arc::clone(membership),
@@ -62,6 +65,7 @@ impl BackupSnapshots {
             barrier: Arc::clone(barrier),
             started: Mutex::default(),
             write_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            tasks: tasks.clone(),
         })
     }
 
@@ -117,7 +121,8 @@ impl BackupSnapshots {
         let (frozen_tx, frozen_rx) = oneshot::channel();
         let result_tx = watch::Sender::new(None);
         let result_rx = result_tx.subscribe();
-        tokio::spawn(Arc::clone(self).write_snapshot(group, frozen_tx, result_tx));
+        let write = Arc::clone(self).write_snapshot(group, frozen_tx, result_tx);
+        self.tasks.spawn_critical("backup-snapshot", write);
         let applied = hex::encode(timeout_at(deadline, frozen_rx).await.ok()?.ok()?);
         self.started.lock().insert(id, (applied.clone(), result_rx));
         Some(AdminResponse::Frozen(PendingSnapshot { group: id.0, node, applied }))

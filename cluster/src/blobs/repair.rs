@@ -240,23 +240,19 @@ impl BlobRepairer {
         })
     }
 
-    /// Periodically repairs the blobs of all local replicas, until the node stops.
+    /// Periodically repairs the blobs of all local replicas. Never returns.
     pub(crate) async fn run_repair_loop(self: Arc<Self>) {
         loop {
-            tokio::select! {
-                biased; // A stopping node must not start more repairs.
-                () = self.process.stopping.cancelled() => return,
-                () = tokio::time::sleep(TICK_INTERVAL) => {}
-            }
+            tokio::time::sleep(TICK_INTERVAL).await;
             let groups = self.replicas.all_groups();
             self.prune_removed_replicas(&groups);
             let budget = (AUDIT_FILES_PER_TICK / groups.len().max(1)).max(MIN_AUDIT_FILES);
             for group in groups {
                 if group.id != METADATA_GROUP && !self.health.disk.has_failed() {
                     let repairer = Arc::clone(&self);
-                    // There is no need to track or cancel this task. If an earlier task is still
-                    // repairing the replica, the new task exits at once.
-                    tokio::spawn(async move { repairer.tick(&group, budget).await });
+                    // If an earlier task is still repairing the replica, the new task exits at once.
+                    let repair = async move { repairer.tick(&group, budget).await };
+                    self.process.tasks.spawn("repair-replica", repair);
                 }
             }
         }

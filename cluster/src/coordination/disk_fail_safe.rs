@@ -60,7 +60,7 @@ impl FailSafe {
         }
         self.heartbeats.send();
         for group in groups {
-            tokio::spawn(async move {
+            self.process.tasks.spawn_critical("stop-raft", async move {
                 if let Err(error) = group.raft.shutdown().await {
                     tracing::debug!(group = group.id.0, %error, "Raft had already stopped when the disk failure was handled");
                 }

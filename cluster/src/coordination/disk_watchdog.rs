@@ -41,7 +41,6 @@ const STALL_ALARM_DETAIL: &str = "A disk sync has not returned for 5 s. The node
 
 /// Takes the node out of its Raft groups while its disk is stalled.
 pub(crate) struct DiskWatchdog {
-    process: Arc<Process>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
     heartbeats: Arc<Heartbeats>,
@@ -49,13 +48,11 @@ pub(crate) struct DiskWatchdog {
 
 impl DiskWatchdog {
     pub(crate) fn new(
-        process: &Arc<Process>,
         replicas: &Arc<Replicas>,
         health: &Arc<NodeHealth>,
         heartbeats: &Arc<Heartbeats>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            process: Arc::clone(process),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
             heartbeats: Arc::clone(heartbeats),
@@ -64,19 +61,16 @@ impl DiskWatchdog {
 
     /// Watches the disk until the node stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let watchdog = async {
-            loop {
-                sleep(PROBE_INTERVAL).await;
-                let mut probe = pin!(probe(&self.replicas));
-                if completes_in_time(&mut probe).await {
-                    self.resume();
-                } else {
-                    self.suspend();
-                    probe.await;
-                }
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let mut probe = pin!(probe(&self.replicas));
+            if completes_in_time(&mut probe).await {
+                self.resume();
+            } else {
+                self.suspend();
+                probe.await;
             }
-        };
-        self.process.stopping.run_until_cancelled(watchdog).await;
+        }
     }
 
     fn suspend(&self) {

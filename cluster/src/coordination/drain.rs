@@ -11,7 +11,6 @@ use crate::{
     health::NodeHealth,
     membership::Membership,
     metadata::{MetadataCommand, member::MemberState, topology::Topology},
-    process::Process,
     raft::{RaftGroup, node_of},
     readiness::monitor,
 };
@@ -43,7 +42,7 @@ pub(crate) fn start(membership: &Membership, health: &NodeHealth, heartbeats: &H
 /// Ends the drain of this node after a restart, if an operator drained the node only until that
 /// restart.
 pub(crate) async fn undrain_after_restart(
-    process: Arc<Process>,
+    own_boot_id: u64,
     membership: Arc<Membership>,
     metadata: Arc<MetadataClient>,
 ) {
@@ -51,21 +50,18 @@ pub(crate) async fn undrain_after_restart(
     let drained_boot_id = |current: &Option<Arc<Topology>>| {
         let member = current.as_ref()?.member(membership.local_id())?;
         match member.state {
-            MemberState::Restarting { boot_id } if boot_id != process.boot_id => Some(boot_id),
+            MemberState::Restarting { boot_id } if boot_id != own_boot_id => Some(boot_id),
             _ => None,
         }
     };
-    let work = async {
-        while topology.wait_for(|current| drained_boot_id(current).is_some()).await.is_ok() {
-            let Some(boot_id) = drained_boot_id(&membership.topology()) else { continue };
-            let command = MetadataCommand::Restarted { node: membership.local_id(), boot_id };
-            // Ignore the result. The `Restarted` command is idempotent, and this loop repeats it
-            // until the local metadata no longer shows the node as restarting.
-            metadata.propose(&command, Instant::now() + PROPOSE_TIMEOUT).await;
-            tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
-        }
-    };
-    process.stopping.run_until_cancelled(work).await;
+    while topology.wait_for(|current| drained_boot_id(current).is_some()).await.is_ok() {
+        let Some(boot_id) = drained_boot_id(&membership.topology()) else { continue };
+        let command = MetadataCommand::Restarted { node: membership.local_id(), boot_id };
+        // Ignore the result. The `Restarted` command is idempotent, and this loop repeats it
+        // until the local metadata no longer shows the node as restarting.
+        metadata.propose(&command, Instant::now() + PROPOSE_TIMEOUT).await;
+        tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
+    }
 }
 
 impl Elections {

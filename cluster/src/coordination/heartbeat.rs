@@ -152,7 +152,7 @@ impl Heartbeats {
             PeerEvent::Connected(node) => {
                 self.send();
                 let replicas = Arc::clone(&self.replicas);
-                tokio::spawn(async move {
+                self.process.tasks.spawn("reset-backoff", async move {
                     for group in replicas.all_groups() {
                         let members = group.raft.voter_ids().chain(group.raft.learner_ids());
                         let peer_replicas: Vec<u64> =
@@ -199,13 +199,16 @@ impl Heartbeats {
                 // without a leader, because their election may have been waiting for the dead
                 // node's vote.
                 if group.current_leadership().leader.is_none_or(|leader| leader == node) {
-                    tokio::spawn(Arc::clone(&self.elections).replace_leader(group, node));
+                    let election = Arc::clone(&self.elections).replace_leader(group, node);
+                    self.process.tasks.spawn("election", election);
                 }
             }
             let elections = Arc::clone(&self.elections);
             // If a leadership was being transferred to the dead node, transfer it to another node
             // instead.
-            tokio::spawn(async move { elections.retry_transfers().await });
+            self.process
+                .tasks
+                .spawn("leader-transfer", async move { elections.retry_transfers().await });
         }
     }
 }

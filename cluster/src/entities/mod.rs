@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Returns the client for the cluster's entities, and starts the tasks that dispatch entity
-/// messages and update the gauges. The tasks stop with the relay.
+/// messages and update the gauges.
 pub(crate) fn start(
     relay: &RelayService,
     process: &Process,
@@ -34,7 +34,7 @@ pub(crate) fn start(
     blobs: &Arc<ClusterBlobs>,
     backup_barrier: &Arc<BackupBarrier>,
 ) -> Entities {
-    let RelayService { shards, router, tasks, .. } = relay;
+    let (RelayService { shards, router, .. }, tasks) = (relay, &process.tasks);
     let watches = WatchClient::new(Arc::clone(router), tasks.clone());
     let backend =
         ClusterEntityBackend { router: Arc::clone(router), env: process.env.clone(), watches };
@@ -48,7 +48,9 @@ pub(crate) fn start(
         handlers: process.config.entity_handlers.clone(),
         backup_barrier: Arc::clone(backup_barrier),
     };
-    tasks.spawn(dispatcher.run());
-    tasks.spawn(report_gauges(Arc::clone(&shards.replicas), Arc::clone(health)));
+    tasks.spawn_restarting("outbox-dispatcher", Arc::new(dispatcher), OutboxDispatcher::run);
+    let state = (Arc::clone(&shards.replicas), Arc::clone(health));
+    tasks
+        .spawn_restarting("entity-gauges", state, |(shards, health)| report_gauges(shards, health));
     entities
 }

@@ -70,10 +70,12 @@ pub(crate) struct OutboxDispatcher {
 
 impl OutboxDispatcher {
     /// Dispatches entity messages until the future is dropped.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut queue = RetryQueue::default();
         let mut running = FuturesUnordered::new();
         let signal = &self.signal;
+        // After a restart, find the jobs that the previous run had started or postponed.
+        self.shards.replicas.all().iter().for_each(|shard| signal.wake(shard.id()));
         loop {
             let dirty_shards = signal.take_shards();
             for shard in dirty_shards {

@@ -16,6 +16,7 @@ use std::{
 
 use futures_util::{Stream, StreamExt, task::AtomicWaker};
 use heliograph_cluster_api::entities::{EntityError, EntityWatch};
+use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -25,7 +26,6 @@ use crate::{
     model::ShardId,
     relay::{
         router::{RequestClass, ShardRouter},
-        tasks::Tasks,
         wire::{EntityChanges, RelayRequest, RelayResponse, WatchRequest},
     },
 };
@@ -83,12 +83,12 @@ struct WatchState {
 /// Manages this node's entity watches, with one polling task per shard.
 pub(crate) struct WatchClient {
     router: Arc<ShardRouter>,
-    tasks: Tasks,
+    tasks: Supervisor,
     state: Mutex<WatchState>,
 }
 
 impl WatchClient {
-    pub(crate) fn new(router: Arc<ShardRouter>, tasks: Tasks) -> Arc<Self> {
+    pub(crate) fn new(router: Arc<ShardRouter>, tasks: Supervisor) -> Arc<Self> {
         Arc::new(Self { router, tasks, state: Mutex::default() })
     }
 
@@ -121,7 +121,7 @@ impl WatchClient {
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
         drop(state);
         if is_new {
-            self.tasks.spawn(Arc::clone(self).run_shard_watch(shard));
+            self.tasks.spawn_critical("entity-watch", Arc::clone(self).run_shard_watch(shard));
         }
         Ok(EntityWatch::new(
             WatchStream { client: Arc::clone(self), shard, entity, id, signal }.boxed(),

@@ -36,22 +36,19 @@ enum Verdict {
 /// Compares the digests of all local replicas once per checkpoint interval, until the node stops.
 pub(crate) async fn compare_periodically(checker: Arc<IntegrityChecker>) {
     let interval = checker.process.config.checkpoint.max_age;
-    let rounds = async {
-        loop {
-            sleep(interval).await;
-            if checker.is_enabled() {
-                join_all(
-                    checker
-                        .replicas
-                        .all_groups()
-                        .iter()
-                        .map(|group| compare_with_peers(&checker, group)),
-                )
-                .await;
-            }
+    loop {
+        sleep(interval).await;
+        if checker.is_enabled() {
+            join_all(
+                checker
+                    .replicas
+                    .all_groups()
+                    .iter()
+                    .map(|group| compare_with_peers(&checker, group)),
+            )
+            .await;
         }
-    };
-    checker.process.stopping.run_until_cancelled(rounds).await;
+    }
 }
 
 async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {

@@ -37,30 +37,27 @@ const DISPUTED_DETAIL: &str = "The replica differs from another replica, and too
 pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
     let mut topology = checker.membership.topology.subscribe();
     let mut writer = progress_counter::CounterWriter::default();
-    let ticks = async {
-        loop {
-            if checker.membership.is_feature_enabled(Feature::RollbackDetection) {
-                checker.enable();
-            }
-            progress_counter::report_to_peers(&checker);
-            progress_counter::reseed_rolled_back(&checker);
-            update_alarms(&checker);
-            if let Err(error) = writer.save(&checker).await {
-                // A debug message is enough. The log store reports the disk failure itself, and the
-                // node then stops voting.
-                tracing::debug!(%error, "failed to save the counters that detect disk rollbacks");
-            }
-            progress_counter::report_to_peers(&checker);
-            sleep(MIN_TICK_INTERVAL).await;
-            tokio::select! {
-                biased; // A fixed polling order keeps simulations deterministic.
-                () = checker.changed.notified() => {}
-                _ = topology.changed() => {}
-                () = sleep(TICK_INTERVAL) => {}
-            }
+    loop {
+        if checker.membership.is_feature_enabled(Feature::RollbackDetection) {
+            checker.enable();
         }
-    };
-    checker.process.stopping.run_until_cancelled(ticks).await;
+        progress_counter::report_to_peers(&checker);
+        progress_counter::reseed_rolled_back(&checker);
+        update_alarms(&checker);
+        if let Err(error) = writer.save(&checker).await {
+            // A debug message is enough. The log store reports the disk failure itself, and the
+            // node then stops voting.
+            tracing::debug!(%error, "failed to save the counters that detect disk rollbacks");
+        }
+        progress_counter::report_to_peers(&checker);
+        sleep(MIN_TICK_INTERVAL).await;
+        tokio::select! {
+            biased; // A fixed polling order keeps simulations deterministic.
+            () = checker.changed.notified() => {}
+            _ = topology.changed() => {}
+            () = sleep(TICK_INTERVAL) => {}
+        }
+    }
 }
 
 /// Repeats the checks for disk rollback and diverged replicas with a peer that has just connected,

@@ -63,7 +63,8 @@ pub(super) fn report_to_peers(checker: &Arc<IntegrityChecker>) {
         // has increased since then, and the higher value could hide a disk rollback from the peer.
         let counter = if is_checked { counters.local.counter } else { counters.at_start };
         if counters.reported.get(&peer) != Some(&counter) && counters.reporting.insert(peer) {
-            tokio::spawn(report_to_peer(Arc::clone(checker), peer, counter));
+            let report = report_to_peer(Arc::clone(checker), peer, counter);
+            checker.process.tasks.spawn_critical("report-counter", report);
         }
     }
 }

@@ -5,15 +5,14 @@
 //! it is *passivated*: its state is saved and its actor stops (see [`PassivatedMailbox`]). The
 //! mailbox registry owns and supervises the actors.
 //!
-//! All events arrive through a bounded inbox. The message queue of the `ractor` crate carries only
-//! [`Run`], because passing each event through a second queue would add overhead.
+//! Events wait in a bounded inbox. As with the shard actor, one [`MailboxMessage::Wake`] announces
+//! all events that arrived since the last batch, and the handler returns after each batch.
 //!
 //! The actor processes events only while the leader lease ([`crate::Fence`]) is valid, and it stops
 //! when the Raft term ends. Connections then send their delivery state to the next leader.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -21,10 +20,7 @@ use std::{
 use heliograph_cluster_api::AckItem;
 use heliograph_storage as storage;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{
-    task::coop::consume_budget,
-    time::{Instant, sleep},
-};
+use tokio::task::AbortHandle;
 
 use super::{
     event::{
@@ -32,7 +28,8 @@ use super::{
         UpdateResult,
     },
     handle::{
-        MailboxHandle, MailboxHost, PassivatedMailbox, RemovalPolicy, Run, SubscriptionCursor,
+        MailboxHandle, MailboxHost, MailboxMessage, PassivatedMailbox, RemovalPolicy,
+        SubscriptionCursor,
     },
 };
 use crate::{
@@ -91,6 +88,8 @@ pub(crate) struct MailboxState {
     /// Most new connections have no messages to receive. So while this is `false`, the actor saves
     /// its state and stops at once, without waiting for its idle timeout.
     has_traffic: bool,
+    /// The timer that sends [`MailboxMessage::CheckIdle`]. It starts after the first batch.
+    idle_timer: Option<AbortHandle>,
 }
 
 /// A fatal error in a mailbox actor. The supervisor cancels the mailbox's subscriptions, and the
@@ -102,13 +101,13 @@ enum MailboxError {
 }
 
 impl Actor for MailboxActor {
-    type Msg = Run;
+    type Msg = MailboxMessage;
     type State = MailboxState;
     type Arguments = MailboxArguments;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Run>,
+        _myself: ActorRef<MailboxMessage>,
         arguments: MailboxArguments,
     ) -> Result<MailboxState, ActorProcessingErr> {
         Ok(MailboxState::new(arguments))
@@ -116,12 +115,14 @@ impl Actor for MailboxActor {
 
     async fn handle(
         &self,
-        myself: ActorRef<Run>,
-        Run: Run,
+        myself: ActorRef<MailboxMessage>,
+        message: MailboxMessage,
         state: &mut MailboxState,
     ) -> Result<(), ActorProcessingErr> {
-        state.run().await?;
-        myself.stop(None);
+        match message {
+            MailboxMessage::Wake => state.on_wake(&myself)?,
+            MailboxMessage::CheckIdle => state.on_check_idle(&myself)?,
+        }
         Ok(())
     }
 }
@@ -151,41 +152,49 @@ impl MailboxState {
             waiters: VecDeque::new(),
             was_active: false,
             has_traffic: false,
+            idle_timer: None,
         }
     }
 
-    /// Processes inbox events until the actor stops for being idle, its inbox is closed, or this
-    /// node loses leadership of the shard.
-    async fn run(&mut self) -> Result<(), MailboxError> {
-        let (mut idle, mut is_first) = (pin!(sleep(IDLE_TIMEOUT)), true);
-        loop {
-            // Yield periodically so that a busy mailbox does not starve other tasks.
-            consume_budget().await;
-            let idle_expired = tokio::select! {
-                biased; // Handle waiting mailbox events even if the idle timeout has expired.
-                is_open = self.handle.wait_for_work() => if is_open { false } else { return Ok(()) },
-                () = &mut idle => true,
-            };
-            match self.lease_state() {
-                // Also process the inbox when the idle timeout expires. The inbox may hold message
-                // removal events that were queued without waking the actor.
-                LeaseState::Held => self.process_batch()?,
-                _ if idle_expired => {}
-                LeaseState::Pending => {
-                    sleep(LEASE_POLL_INTERVAL).await;
-                    continue;
+    /// Processes one batch of events, if this node holds the leader lease.
+    fn on_wake(&mut self, myself: &ActorRef<MailboxMessage>) -> Result<(), MailboxError> {
+        match self.lease_state() {
+            LeaseState::Held => {
+                self.process_batch()?;
+                if !self.has_traffic && self.try_passivate() {
+                    myself.stop(None);
+                } else if self.idle_timer.is_none() {
+                    self.start_idle_timer(myself);
                 }
-                LeaseState::Lost => return Ok(()),
             }
-            let keep_running = if idle_expired { self.was_active } else { self.has_traffic };
-            if !keep_running && self.try_passivate() {
-                return Ok(());
+            LeaseState::Pending => {
+                myself.send_after(LEASE_POLL_INTERVAL, || MailboxMessage::Wake);
             }
-            if std::mem::take(&mut is_first) || idle_expired {
-                self.was_active = false;
-                idle.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
-            }
+            LeaseState::Lost => myself.stop(None),
         }
+        Ok(())
+    }
+
+    /// Stops the actor if the mailbox has been idle since the previous check.
+    fn on_check_idle(&mut self, myself: &ActorRef<MailboxMessage>) -> Result<(), MailboxError> {
+        // The inbox may hold message removal events that were queued without waking the actor.
+        if matches!(self.lease_state(), LeaseState::Held) && self.handle.try_claim() {
+            self.process_batch()?;
+        }
+        if !self.was_active && self.try_passivate() {
+            // ractor handles a stop before any queued message. This actor therefore never takes
+            // events that are meant for the mailbox's next actor.
+            myself.stop(None);
+        } else {
+            self.start_idle_timer(myself);
+        }
+        Ok(())
+    }
+
+    fn start_idle_timer(&mut self, myself: &ActorRef<MailboxMessage>) {
+        self.was_active = false;
+        let timer = myself.send_after(IDLE_TIMEOUT, || MailboxMessage::CheckIdle);
+        self.idle_timer = Some(timer.abort_handle());
     }
 
     fn lease_state(&self) -> LeaseState {
@@ -542,5 +551,9 @@ type FetchKey = (usize, usize, Option<MessagePosition>);
 impl Drop for MailboxState {
     fn drop(&mut self) {
         ::metrics::gauge!(metrics::MAILBOX_ACTORS).decrement(1.0);
+        // A running timer would keep the stopped actor's channels in memory.
+        if let Some(timer) = &self.idle_timer {
+            timer.abort();
+        }
     }
 }

@@ -1,12 +1,7 @@
 //! The handle through which events reach a mailbox actor. It holds the actor's bounded inbox. While
 //! the mailbox is idle and has no actor, it also holds the mailbox's saved state.
 
-use std::{
-    collections::VecDeque,
-    future::poll_fn,
-    sync::Arc,
-    task::{Poll, Waker},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 use ractor::ActorRef;
@@ -51,9 +46,15 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
 }
 
-/// Starts the event loop of a mailbox actor, once the actor is attached to its inbox. This is the
-/// only message that the actor receives through the `ractor` crate.
-pub(crate) struct Run;
+/// Messages for a mailbox actor.
+pub(crate) enum MailboxMessage {
+    /// Events are waiting in the inbox. At most one `Wake` is pending at a time, so ractor's
+    /// unbounded queue cannot grow.
+    Wake,
+    /// The idle timeout has elapsed. The actor stops unless it has handled an event since the
+    /// previous check.
+    CheckIdle,
+}
 
 /// Identifies the last delivery that was sent to a connection. `generation` increases each time the
 /// connection resubscribes, and `delivery_no` counts the deliveries since then.
@@ -115,9 +116,7 @@ struct Inbox {
     is_awake: bool,
     /// Whether the mailbox actor is woken when a message is removed from its mailbox.
     removal_policy: RemovalPolicy,
-    actor: Option<ActorRef<Run>>,
-    /// The waker of the mailbox actor's task, set while the actor waits for events.
-    waker: Option<Waker>,
+    actor: Option<ActorRef<MailboxMessage>>,
     /// The saved state of the mailbox, set while the mailbox is idle and has no actor. The next
     /// event starts a new actor from this state.
     passivated: Option<Box<PassivatedMailbox>>,
@@ -136,18 +135,17 @@ impl MailboxHandle {
         Self { mailbox, fence, inbox: Mutex::default() }
     }
 
-    /// Connects a newly spawned mailbox actor to this inbox and starts the actor's event loop.
-    pub(crate) fn attach(&self, actor: ActorRef<Run>) {
+    /// Connects a newly spawned mailbox actor to this inbox and wakes it if events are waiting.
+    pub(crate) fn attach(&self, actor: ActorRef<MailboxMessage>) {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
             actor.stop(None);
             return;
         }
-        inbox.is_awake = true;
-        // Sending `Run` fails if the actor has already stopped. Ignore that error, because the
-        // supervisor reports the stopped actor to the mailbox registry.
-        let _ = actor.cast(Run);
         inbox.actor = Some(actor);
+        if inbox.is_awake {
+            inbox.wake();
+        }
     }
 
     /// Queues an event for the mailbox's actor. Starts a new actor if the previous one stopped for
@@ -188,7 +186,6 @@ impl MailboxHandle {
         inbox.is_closed = true;
         inbox.events.clear();
         inbox.passivated = None;
-        inbox.wake();
         if let Some(actor) = inbox.actor.take() {
             actor.stop(None);
         }
@@ -211,17 +208,9 @@ impl MailboxHandle {
         self.inbox.lock().actor.as_ref().map(|actor| actor.get_id())
     }
 
-    /// Waits until the mailbox actor has events to process. Returns `false` if its inbox is closed.
-    pub(crate) async fn wait_for_work(&self) -> bool {
-        poll_fn(|cx| {
-            let mut inbox = self.inbox.lock();
-            if inbox.is_closed || inbox.is_awake {
-                return Poll::Ready(!inbox.is_closed);
-            }
-            inbox.waker = Some(cx.waker().clone());
-            Poll::Pending
-        })
-        .await
+    /// Lets the actor process a batch without a `Wake`. Returns `false` if a `Wake` is pending.
+    pub(crate) fn try_claim(&self) -> bool {
+        !std::mem::replace(&mut self.inbox.lock().is_awake, true)
     }
 
     /// Removes and returns the next batch of events from the inbox.
@@ -232,7 +221,7 @@ impl MailboxHandle {
         std::mem::replace(&mut inbox.events, remaining)
     }
 
-    /// Called when the mailbox actor has processed a batch of events. The actor stays awake if more
+    /// Called when the mailbox actor has processed a batch of events. Wakes the actor again if more
     /// events are queued. `buffer` is the emptied batch, whose memory may be reused for new events.
     pub(crate) fn finish_batch(
         &self,
@@ -245,6 +234,9 @@ impl MailboxHandle {
         }
         inbox.removal_policy = removal_policy;
         inbox.is_awake = !inbox.events.is_empty();
+        if inbox.is_awake {
+            inbox.wake();
+        }
     }
 
     /// Saves the state of an idle mailbox in this handle, so that its actor can stop. Returns
@@ -255,7 +247,7 @@ impl MailboxHandle {
             return false;
         }
         inbox.passivated = Some(Box::new(passivated));
-        (inbox.actor, inbox.waker, inbox.events) = Default::default();
+        (inbox.actor, inbox.events) = Default::default();
         true
     }
 
@@ -268,9 +260,10 @@ impl MailboxHandle {
 }
 
 impl Inbox {
-    fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
+    fn wake(&self) {
+        if let Some(actor) = &self.actor {
+            // Sending fails if the actor has stopped. The registry then closes this inbox.
+            let _ = actor.cast(MailboxMessage::Wake);
         }
     }
 }

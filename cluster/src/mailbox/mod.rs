@@ -1,9 +1,9 @@
 //! Mailbox actors, which run on a shard's leader and deliver messages to connections and REST
 //! clients.
 //!
-//! - `actor`: the actor's event loop.
+//! - `actor`: the actor's message handlers.
 //! - `event`: the actor's inputs and outputs.
-//! - `handle`: the actor's inbox, and the saved state of an idle mailbox.
+//! - `handle`: the actor's messages and inbox, and the saved state of an idle mailbox.
 //! - `registry`: starts and supervises the actors.
 
 mod actor;

@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use heliograph_tasks::report_failure;
 use parking_lot::RwLock;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, ActorRuntime, SupervisionEvent};
 
@@ -45,6 +46,17 @@ impl MailboxRegistry {
         let (supervisor, _) = spawned.expect("spawning an unnamed actor cannot fail");
         // Setting the supervisor cannot fail, because `start` is called only once.
         let _ = self.supervisor.set(supervisor);
+    }
+
+    /// Returns a future that completes when the supervisor of the mailbox actors has stopped.
+    pub(crate) fn supervisor_stopped(&self) -> impl Future<Output = ()> + use<> {
+        let supervisor = self.supervisor.get().cloned();
+        async move {
+            if let Some(supervisor) = supervisor {
+                // Waiting without a timeout cannot fail.
+                let _ = supervisor.wait(None).await;
+            }
+        }
     }
 
     /// Stops all mailbox actors and their supervisor.
@@ -219,7 +231,7 @@ impl Actor for MailboxSupervisor {
         if let SupervisionEvent::ActorFailed(actor, error) = event
             && let Some(watcher) = state.watcher.upgrade()
         {
-            tracing::error!(%error, "mailbox actor failed, its connections will resubscribe");
+            report_failure("mailbox-actor", error);
             watcher.on_actor_failed(actor.get_id());
         }
         Ok(())

@@ -7,8 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{health::NodeHealth, metrics, process::Process, raft::RaftGroup, replicas::Replicas};
 
@@ -21,16 +20,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A snapshot rewrites the whole state, so it is only worth its cost after that much log. A long
 /// log does not slow startup much, because only its end is read in full.
 const MAX_LOG_TO_STATE_RATIO: u64 = 2;
-
-/// Messages for the checkpointer actor.
-pub(crate) enum CheckpointerMessage {
-    /// Checks all groups for due checkpoints and snapshots.
-    Tick,
-}
-
-/// Actor that writes checkpoints (applied changes saved to the state store) and Raft snapshots. It
-/// is supervised by `NodeActor`.
-pub(crate) struct CheckpointerActor;
 
 /// Records when a Raft group last wrote a checkpoint, wrote a snapshot and compacted its log.
 struct GroupProgress {
@@ -55,41 +44,15 @@ impl GroupProgress {
     }
 }
 
-pub(crate) struct CheckpointerState {
+/// The task that writes checkpoints (applied changes saved to the state store) and Raft snapshots.
+pub(crate) struct Checkpointer {
     process: Arc<Process>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
     progress: BTreeMap<(GroupId, u32), GroupProgress>,
 }
 
-impl Actor for CheckpointerActor {
-    type Msg = CheckpointerMessage;
-    type State = CheckpointerState;
-    type Arguments = CheckpointerState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<CheckpointerMessage>,
-        state: CheckpointerState,
-    ) -> Result<CheckpointerState, ActorProcessingErr> {
-        myself.send_after(TICK_INTERVAL, || CheckpointerMessage::Tick);
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<CheckpointerMessage>,
-        CheckpointerMessage::Tick: CheckpointerMessage,
-        state: &mut CheckpointerState,
-    ) -> Result<(), ActorProcessingErr> {
-        state.tick().await;
-        // Schedule the next tick only after this one has finished, so that ticks never queue up.
-        myself.send_after(TICK_INTERVAL, || CheckpointerMessage::Tick);
-        Ok(())
-    }
-}
-
-impl CheckpointerState {
+impl Checkpointer {
     pub(crate) fn new(
         process: &Arc<Process>,
         replicas: &Arc<Replicas>,
@@ -100,6 +63,14 @@ impl CheckpointerState {
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
             progress: BTreeMap::new(),
+        }
+    }
+
+    /// Writes checkpoints and snapshots when they are due. Never returns.
+    pub(crate) async fn run(mut self) {
+        loop {
+            sleep(TICK_INTERVAL).await;
+            self.tick().await;
         }
     }
 

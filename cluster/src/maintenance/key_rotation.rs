@@ -1,6 +1,6 @@
 //! Periodically replaces the keys that encrypt this node's stored data.
 //!
-//! At the end of each rotation interval (a *key epoch*), the actor creates a new key and *retires*
+//! At the end of each rotation interval (a *key epoch*), the task creates a new key and *retires*
 //! the old keys. This makes acknowledged messages unreadable on disk (ADR 3).
 //!
 //! Retiring the old keys takes three steps:
@@ -12,8 +12,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use heliograph_storage::{Error, GroupId, Keyring, RetirementProgress};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     membership::Membership,
@@ -51,17 +50,8 @@ const THROTTLE_FACTOR: u32 = 3;
 /// Minimum delay between two steps of retiring old storage keys, so that other tasks can run.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// Messages for the actor that rotates the storage encryption keys.
-pub(crate) enum KeyRotationMessage {
-    /// Creates a new storage key if a rotation is due, and runs the next step of retiring the old
-    /// keys.
-    Tick,
-}
-
-/// Actor that rotates and retires storage keys. The node actor supervises it.
-pub(crate) struct KeyRotationActor;
-
-pub(crate) struct KeyRotationState {
+/// The task that rotates and retires storage keys.
+pub(crate) struct KeyRotator {
     process: Arc<Process>,
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
@@ -78,34 +68,7 @@ struct EpochAge {
     initial_age: Duration,
 }
 
-impl Actor for KeyRotationActor {
-    type Msg = KeyRotationMessage;
-    type State = KeyRotationState;
-    type Arguments = KeyRotationState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<KeyRotationMessage>,
-        state: KeyRotationState,
-    ) -> Result<KeyRotationState, ActorProcessingErr> {
-        myself.send_after(MIN_TICK_INTERVAL, || KeyRotationMessage::Tick);
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<KeyRotationMessage>,
-        KeyRotationMessage::Tick: KeyRotationMessage,
-        state: &mut KeyRotationState,
-    ) -> Result<(), ActorProcessingErr> {
-        let delay = state.tick().await;
-        // Schedule the next tick only after this one has finished, so that ticks never queue up.
-        myself.send_after(delay, || KeyRotationMessage::Tick);
-        Ok(())
-    }
-}
-
-impl KeyRotationState {
+impl KeyRotator {
     pub(crate) fn new(
         process: &Arc<Process>,
         membership: &Arc<Membership>,
@@ -126,6 +89,14 @@ impl KeyRotationState {
             started_at: since,
             epoch,
             retirement: None,
+        }
+    }
+
+    /// Rotates the storage key whenever it is due. Never returns.
+    pub(crate) async fn run(mut self) {
+        sleep(MIN_TICK_INTERVAL).await;
+        loop {
+            sleep(self.tick().await).await;
         }
     }
 

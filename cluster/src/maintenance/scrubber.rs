@@ -12,8 +12,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use heliograph_storage::{BlobId, Error, GroupId, ScrubStep, SnapshotInfo};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     blobs::LocalBlobs, coordination::disk_fail_safe::FailSafe, health::NodeHealth,
@@ -42,18 +41,6 @@ const THROTTLE_FACTOR: u32 = 19;
 /// without a delay they would keep other tasks from running.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// Messages for the scrubber, the actor that reads stored data in the background to detect
-/// corruption.
-pub(crate) enum ScrubberMessage {
-    /// Verifies the next piece of stored data. If the previous pass over all data has finished,
-    /// starts a new pass when it is due.
-    Step,
-}
-
-/// Actor that reads this node's stored data in the background to detect corruption. It is
-/// supervised by `NodeActor`.
-pub(crate) struct ScrubberActor;
-
 /// A part of the stored data that the scrubber must still verify in its current pass.
 enum ScrubTask {
     Log,
@@ -64,7 +51,8 @@ enum ScrubTask {
     Blobs(GroupId, BlobId, u32),
 }
 
-pub(crate) struct ScrubberState {
+/// The task that reads this node's stored data to detect corruption.
+pub(crate) struct Scrubber {
     process: Arc<Process>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
@@ -77,35 +65,7 @@ pub(crate) struct ScrubberState {
     last_pass_end: Instant,
 }
 
-impl Actor for ScrubberActor {
-    type Msg = ScrubberMessage;
-    type State = ScrubberState;
-    type Arguments = ScrubberState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<ScrubberMessage>,
-        state: ScrubberState,
-    ) -> Result<ScrubberState, ActorProcessingErr> {
-        myself.send_after(TICK_INTERVAL, || ScrubberMessage::Step);
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<ScrubberMessage>,
-        ScrubberMessage::Step: ScrubberMessage,
-        state: &mut ScrubberState,
-    ) -> Result<(), ActorProcessingErr> {
-        state.reseed_corrupt_replicas();
-        let delay = state.step().await;
-        // Schedule the next step only after this one has finished, so that steps never queue up.
-        myself.send_after(delay, || ScrubberMessage::Step);
-        Ok(())
-    }
-}
-
-impl ScrubberState {
+impl Scrubber {
     pub(crate) fn new(
         process: &Arc<Process>,
         replicas: &Arc<Replicas>,
@@ -124,6 +84,15 @@ impl ScrubberState {
             tasks: VecDeque::new(),
             next_pass,
             last_pass_end: now,
+        }
+    }
+
+    /// Verifies the stored data in small steps. Never returns.
+    pub(crate) async fn run(mut self) {
+        sleep(TICK_INTERVAL).await;
+        loop {
+            self.reseed_corrupt_replicas();
+            sleep(self.step().await).await;
         }
     }
 

@@ -1,6 +1,6 @@
-//! The node actor, which starts and stops local replicas and supervises the background actors.
+//! The node actor, which starts and stops local replicas and supervises the shard actors.
 //!
-//! If a supervised actor dies, the whole node fails, because its Raft state can no longer be
+//! If a shard actor dies, the whole node fails, because its Raft state can no longer be
 //! trusted.
 
 use std::{
@@ -11,12 +11,11 @@ use std::{
 
 use futures_util::{StreamExt as _, stream};
 use heliograph_storage::GroupId;
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
-use tokio_util::task::TaskTracker;
+use heliograph_tasks::report_failure;
+use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
 use super::{
     components::Components,
-    heartbeat_actor::HeartbeatState,
     opener::{OpenError, ReplicaOpener},
 };
 use crate::{
@@ -27,11 +26,6 @@ use crate::{
     },
     health::NodeHealth,
     integrity::{self, IntegrityChecker},
-    maintenance::{
-        checkpointer::{CheckpointerActor, CheckpointerState},
-        key_rotation::{KeyRotationActor, KeyRotationState},
-        scrubber::{ScrubberActor, ScrubberState},
-    },
     membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, group_of, shard_of},
@@ -39,16 +33,9 @@ use crate::{
     },
     metrics,
     model::ShardId,
-    node::{
-        heartbeat_actor::HeartbeatActor,
-        local_replica::{LocalReplicaState, ReplicaAction},
-    },
+    node::local_replica::{LocalReplicaState, ReplicaAction},
     process::{NodeFailure, Process},
     raft::{GroupKind, GroupLog, RaftGroup, ShardObserver, raft_id},
-    replica_moves::{
-        controller::{ControllerActor, ControllerState},
-        reconciler::{ReconcilerActor, ReconcilerState, StepExecutor},
-    },
     replicas::{QuarantineReason, ReplicaRequest, Replicas},
     shard::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
@@ -66,18 +53,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of replicas to open concurrently. Four keep a disk with 1 ms read latency busy.
 const MAX_CONCURRENT_OPENS: usize = 4;
 
-/// The kinds of supervised actors, for use in failure messages.
-const CHILD_ACTOR_NAMES: &str =
-    "shard, heartbeat, controller, reconciler, checkpointer, scrubber or key rotation";
-
-/// Actor that manages local replicas and supervises the node's other actors.
+/// Actor that manages local replicas and supervises the shard actors.
 pub(super) struct NodeActor;
-
-/// Startup arguments of the node actor.
-pub(super) struct NodeArguments {
-    pub(super) node: Arc<Components>,
-    pub(super) tasks: TaskTracker,
-}
 
 pub(super) struct NodeState {
     process: Arc<Process>,
@@ -90,22 +67,19 @@ pub(super) struct NodeState {
     elections: Arc<Elections>,
     fail_safe: Arc<FailSafe>,
     observer: Arc<dyn ShardObserver>,
-    tasks: TaskTracker,
     shards: BTreeMap<ShardId, ActorRef<ShardMessage>>,
 }
 
 impl Actor for NodeActor {
     type Msg = ReplicaRequest;
     type State = NodeState;
-    type Arguments = NodeArguments;
+    type Arguments = Arc<Components>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ReplicaRequest>,
-        arguments: NodeArguments,
+        node: Arc<Components>,
     ) -> Result<NodeState, ActorProcessingErr> {
-        let NodeArguments { node, tasks } = arguments;
-        spawn_children(&node, myself.get_cell()).await?;
         myself.send_interval(TICK_INTERVAL, || ReplicaRequest::Tick);
         Ok(NodeState {
             process: Arc::clone(&node.process),
@@ -118,14 +92,13 @@ impl Actor for NodeActor {
                 &node.health,
                 &node.checker,
                 &node.reverted,
-                &node.process.config,
+                &node.process,
             ),
             checker: Arc::clone(&node.checker),
             bootstrap: Arc::clone(&node.bootstrap),
             elections: Arc::clone(&node.elections),
             fail_safe: Arc::clone(&node.fail_safe),
             observer: node.relay.clone(),
-            tasks,
             shards: BTreeMap::new(),
         })
     }
@@ -141,6 +114,8 @@ impl Actor for NodeActor {
         }
         let result = match message {
             ReplicaRequest::Tick => state.reconcile_replicas(&myself).await,
+            #[cfg(test)]
+            ReplicaRequest::Panic => panic!("injected panic"),
             ReplicaRequest::OpenMetadata(incarnation, reply) => {
                 let started = state.open_metadata_replica(incarnation).await;
                 // Ignore a failure to send the reply. It fails only if the caller has stopped
@@ -183,15 +158,13 @@ impl Actor for NodeActor {
         event: SupervisionEvent,
         state: &mut NodeState,
     ) -> Result<(), ActorProcessingErr> {
-        let name = match &event {
-            SupervisionEvent::ActorFailed(_, error) => {
-                tracing::error!(%error, "supervised actor failed");
-                CHILD_ACTOR_NAMES
-            }
-            SupervisionEvent::ActorTerminated(..) => CHILD_ACTOR_NAMES,
+        const NAME: &str = "shard-actor";
+        match event {
+            SupervisionEvent::ActorFailed(_, error) => report_failure(NAME, error),
+            SupervisionEvent::ActorTerminated(..) => report_failure(NAME, "ended unexpectedly"),
             _ => return Ok(()),
-        };
-        state.process.fail(NodeFailure::ActorDied(name));
+        }
+        state.process.fail(NodeFailure::TaskFailed(NAME));
         Ok(())
     }
 }
@@ -315,7 +288,8 @@ impl NodeState {
         };
         self.watch_group(Arc::clone(&metadata), None);
         if !metadata.log.is_uninitialized() {
-            self.tasks.spawn(Arc::clone(&self.elections).campaign_after_start(metadata));
+            let campaign = Arc::clone(&self.elections).campaign_after_start(metadata);
+            self.process.tasks.spawn("election", campaign);
         }
         Ok(())
     }
@@ -369,7 +343,7 @@ impl NodeState {
         if reason == QuarantineReason::Divergence {
             self.checker.copying.lock().insert(group);
         }
-        self.tasks.spawn(async move {
+        self.process.tasks.spawn_critical("quarantine", async move {
             if reason == QuarantineReason::Divergence {
                 integrity::save_copy(&checker, observer, group, incarnation).await;
             }
@@ -403,7 +377,8 @@ impl NodeState {
         if self.replicas.corrupt.lock().insert(group, incarnation).is_none() {
             ::metrics::counter!(metrics::CORRUPT_REPLICAS_TOTAL).increment(1);
             let bootstrap = Arc::clone(&self.bootstrap);
-            self.tasks.spawn(async move { bootstrap.request_reseed(group, incarnation).await });
+            let request = async move { bootstrap.request_reseed(group, incarnation).await };
+            self.process.tasks.spawn_critical("request-reseed", request);
         }
     }
 
@@ -428,6 +403,7 @@ impl NodeState {
             group: Arc::clone(&group),
             time: Arc::clone(&time),
             inbox: Arc::clone(&inbox),
+            tasks: self.process.tasks.clone(),
         };
         let spawned = Actor::spawn_linked(None, ShardActor, arguments, myself.get_cell()).await;
         let (actor, _) = spawned.map_err(|error| NodeFailure::GroupUnusable {
@@ -452,7 +428,8 @@ impl NodeState {
             bootstrap::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
         }
         if !group.log.is_uninitialized() {
-            self.tasks.spawn(Arc::clone(&self.elections).campaign_after_start(group));
+            let campaign = Arc::clone(&self.elections).campaign_after_start(group);
+            self.process.tasks.spawn("election", campaign);
         }
         Ok(())
     }
@@ -463,7 +440,7 @@ impl NodeState {
     fn watch_group(&self, group: Arc<RaftGroup>, shard: Option<(ShardId, Arc<dyn ShardObserver>)>) {
         let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
         let (replicas, fail_safe) = (Arc::clone(&self.replicas), Arc::clone(&self.fail_safe));
-        self.tasks.spawn(async move {
+        self.process.tasks.spawn_critical("leadership-watch", async move {
             let logged_leader = parking_lot::Mutex::new(None);
             group
                 .watch_leadership(|leadership| {
@@ -502,24 +479,4 @@ impl NodeState {
             }
         });
     }
-}
-
-/// Starts the background actors under the supervision of the node actor.
-async fn spawn_children(node: &Components, parent: ActorCell) -> Result<(), SpawnErr> {
-    let Components { process, membership, replicas, health, metadata, fail_safe, .. } = node;
-    let Components { heartbeats, elections, voter_check, .. } = node;
-    let state = HeartbeatState::new(membership, replicas, health, heartbeats, elections, fail_safe);
-    Actor::spawn_linked(None, HeartbeatActor, state, parent.clone()).await?;
-    let state = CheckpointerState::new(process, replicas, health);
-    Actor::spawn_linked(None, CheckpointerActor, state, parent.clone()).await?;
-    let state = ControllerState::new(process, membership, replicas, &node.controller, voter_check);
-    Actor::spawn_linked(None, ControllerActor, state, parent.clone()).await?;
-    let state = KeyRotationState::new(process, membership, replicas);
-    Actor::spawn_linked(None, KeyRotationActor, state, parent.clone()).await?;
-    let executor = StepExecutor::new(metadata, voter_check, &node.blob_server);
-    let state = ReconcilerState::new(membership, replicas, &node.reverted, metadata, &executor);
-    Actor::spawn_linked(None, ReconcilerActor, state, parent.clone()).await?;
-    let state = ScrubberState::new(process, replicas, health, &node.local_blobs, fail_safe);
-    Actor::spawn_linked(None, ScrubberActor, state, parent).await?;
-    Ok(())
 }

@@ -89,7 +89,7 @@ impl Components {
         let (controller, reverted) = (Arc::default(), Arc::default());
         let reporter =
             NodeReporter::new(&process, &membership, &replicas, &health, &readiness, &controller);
-        let snapshots = BackupSnapshots::new(&membership, &replicas, &barrier);
+        let snapshots = BackupSnapshots::new(&membership, &replicas, &barrier, &process.tasks);
         let handler = AdminHandler::new(
             &process,
             &membership,

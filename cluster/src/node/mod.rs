@@ -3,10 +3,12 @@
 
 mod actor;
 mod components;
-mod heartbeat_actor;
+mod heartbeat_loop;
 mod local_replica;
 mod opener;
 mod rpc_handler;
+#[cfg(test)]
+mod supervision_tests;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,27 +21,29 @@ use heliograph_cluster_api::{
 use heliograph_transport::{BoxFuture, Network};
 use ractor::{Actor, ActorRef};
 use tokio::{sync::oneshot, time::Instant};
-use tokio_util::task::TaskTracker;
 
 use self::components::Components;
 use crate::{
     config::{Config, ConfigError, Stores},
     coordination::{disk_watchdog::DiskWatchdog, drain},
     integrity,
+    maintenance::{checkpointer::Checkpointer, key_rotation::KeyRotator, scrubber::Scrubber},
     membership::Membership,
     metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
-    node::{
-        actor::{NodeActor, NodeArguments},
-        rpc_handler::RpcHandler,
-    },
+    node::{actor::NodeActor, heartbeat_loop::HeartbeatLoop, rpc_handler::RpcHandler},
     process::{NodeFailure, Process, storage_id},
     raft::GroupLog,
     readiness::monitor,
+    replica_moves::{
+        controller::Controller,
+        reconciler::{Reconciler, StepExecutor},
+    },
     replicas::{ReplicaRequest, Replicas},
     shard::local_shards::LocalShards,
 };
 
-const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
+const NODE_ACTOR: &str = "node-actor";
+const ACTOR_DIED: NodeFailure = NodeFailure::TaskFailed(NODE_ACTOR);
 /// Interval at which [`Node::ready`] checks the health of the local replicas. It must poll because
 /// no notification is sent when their health changes.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,7 +64,6 @@ pub enum StartError {
 pub struct Node {
     components: Arc<Components>,
     actor: ActorRef<ReplicaRequest>,
-    tasks: TaskTracker,
 }
 
 impl std::fmt::Debug for Node {
@@ -99,8 +102,7 @@ impl Node {
             .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
         let node =
             Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
-        let tasks = TaskTracker::new();
-        let actor = spawn_actor(&node, &tasks).await?;
+        let actor = spawn_actor(&node).await?;
         if let Some(incarnation) = stored_metadata_incarnation(&node.replicas) {
             let (started_tx, started_rx) = oneshot::channel();
             actor
@@ -111,8 +113,9 @@ impl Node {
         let membership = &node.membership;
         membership.network.serve(Arc::new(RpcHandler { node: Arc::clone(&node) }));
         membership.network.set_peers(membership.peers());
-        spawn_tasks(&node, &actor, &tasks);
-        Ok(Self { components: node, actor, tasks })
+        spawn_startup_tasks(&node, &actor);
+        spawn_loops(&node);
+        Ok(Self { components: node, actor })
     }
 
     /// Returns the messaging API for frontends.
@@ -265,54 +268,45 @@ impl Node {
                 tracing::warn!(group = group.id.0, %error, "Raft did not shut down cleanly");
             }
         }
-        self.components.relay.stop().await;
+        process.tasks.cancel();
+        self.components.relay.stop();
         self.actor.stop(None);
         membership.network.shutdown().await;
         replicas.shards.clear();
         replicas.groups.write().clear();
-        self.tasks.close();
-        self.tasks.wait().await;
+        process.tasks.wait().await;
+        // Waiting without a timeout cannot fail.
+        let _ = self.actor.wait(None).await;
         replicas.stores.log.close();
     }
 }
 
-/// Spawns the node actor. If the actor exits unexpectedly, the node fails.
-async fn spawn_actor(
-    node: &Arc<Components>,
-    tasks: &TaskTracker,
-) -> Result<ActorRef<ReplicaRequest>, NodeFailure> {
-    let arguments = NodeArguments { node: Arc::clone(node), tasks: tasks.clone() };
-    let spawned = Actor::spawn(None, NodeActor, arguments).await;
+/// Spawns the node actor. If the actor exits before shutdown, the node fails.
+async fn spawn_actor(node: &Arc<Components>) -> Result<ActorRef<ReplicaRequest>, NodeFailure> {
+    let spawned = Actor::spawn(None, NodeActor, Arc::clone(node)).await;
     let (actor, join_handle) = spawned.map_err(|_| ACTOR_DIED)?;
     node.replicas.node_actor.get_or_init(|| actor.clone());
-    let process = Arc::clone(&node.process);
-    tasks.spawn(async move {
-        // Any exit of the node actor is a fatal failure of the node. During a normal shutdown,
-        // `fail` ignores the exit.
-        drop(join_handle.await);
-        process.fail(ACTOR_DIED);
-    });
+    node.process.tasks.spawn_permanent(NODE_ACTOR, join_handle);
     Ok(actor)
 }
 
-/// Starts the node's background tasks, such as the disk watchdog and the blob repair. The tasks end
-/// when the node shuts down.
-fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &TaskTracker) {
-    let Components { process, membership, replicas, health, .. } = node;
-    tasks.spawn(watch_topology(Arc::clone(process), Arc::clone(membership), actor.clone()));
-    tasks.spawn(Arc::clone(&node.readiness).track_initial_catch_up());
-    tasks.spawn(DiskWatchdog::new(process, replicas, health, &node.heartbeats).run());
-    tasks.spawn(monitor::run(Arc::clone(&node.readiness)));
-    tasks.spawn(drain::undrain_after_restart(
-        Arc::clone(process),
-        Arc::clone(membership),
-        Arc::clone(&node.metadata),
-    ));
-    tasks.spawn(Arc::clone(&node.blob_repairer).run_repair_loop());
-    tasks.spawn(integrity::run_monitor(Arc::clone(&node.checker)));
-    tasks.spawn(integrity::compare_periodically(Arc::clone(&node.checker)));
+/// Starts the tasks that join the cluster and react to its changes, and the task that turns a
+/// failed task into a failure of the node.
+fn spawn_startup_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>) {
+    let Components { process, membership, metadata, .. } = node;
+    let (tasks, failing) = (&process.tasks, Arc::clone(process));
+    tasks.spawn("failure-watch", async move {
+        failing.fail(NodeFailure::TaskFailed(failing.tasks.failed().await));
+    });
+    let watch = watch_topology(Arc::clone(process), Arc::clone(membership), actor.clone());
+    tasks.spawn_critical("topology-watch", watch);
+    tasks.spawn_critical("initial-catch-up", Arc::clone(&node.readiness).track_initial_catch_up());
+    let state = (process.boot_id, Arc::clone(membership), Arc::clone(metadata));
+    tasks.spawn_restarting("undrain", state, |(boot_id, membership, metadata)| {
+        drain::undrain_after_restart(boot_id, membership, metadata)
+    });
     let (process, bootstrap) = (Arc::clone(process), Arc::clone(&node.bootstrap));
-    tasks.spawn(async move {
+    tasks.spawn_critical("bootstrap", async move {
         tokio::select! {
             biased; // Do not bootstrap or join during shutdown.
             () = process.stopping.cancelled() => {}
@@ -322,6 +316,36 @@ fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &Task
                 }
             }
         }
+    });
+}
+
+/// Starts the node's periodic tasks. A task is restarted only if a panic cannot leave the state of
+/// Raft, the stores or the failure detector inconsistent.
+fn spawn_loops(node: &Components) {
+    let Components { process, membership, replicas, health, metadata, fail_safe, .. } = node;
+    let Components { heartbeats, elections, voter_check, checker, .. } = node;
+    let tasks = &process.tasks;
+    let heartbeat =
+        HeartbeatLoop::new(tasks, membership, replicas, health, heartbeats, elections, fail_safe);
+    tasks.spawn_permanent("heartbeat", heartbeat.run());
+    // The failure detector has its own task, so that slow work between heartbeats cannot delay it.
+    tasks.spawn_permanent("failure-detector", Arc::clone(heartbeats).run_failure_detector());
+    tasks.spawn_permanent("checkpointer", Checkpointer::new(process, replicas, health).run());
+    let controller = Controller::new(process, membership, replicas, &node.controller, voter_check);
+    tasks.spawn_permanent("controller", controller.run());
+    tasks.spawn_permanent("key-rotation", KeyRotator::new(process, membership, replicas).run());
+    let executor = StepExecutor::new(metadata, voter_check, &node.blob_server);
+    let reconciler =
+        Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
+    tasks.spawn_permanent("reconciler", reconciler.run());
+    let scrubber = Scrubber::new(process, replicas, health, &node.local_blobs, fail_safe);
+    tasks.spawn_permanent("scrubber", scrubber.run());
+    tasks.spawn_permanent("disk-watchdog", DiskWatchdog::new(replicas, health, heartbeats).run());
+    tasks.spawn_permanent("integrity-monitor", integrity::run_monitor(Arc::clone(checker)));
+    tasks.spawn_restarting("compare-digests", Arc::clone(checker), integrity::compare_periodically);
+    tasks.spawn_restarting("health-monitor", Arc::clone(&node.readiness), monitor::run);
+    tasks.spawn_restarting("blob-repair", Arc::clone(&node.blob_repairer), |repairer| {
+        repairer.run_repair_loop()
     });
 }
 

@@ -3,14 +3,14 @@
 use std::{io, sync::Arc};
 
 use heliograph_storage::{GroupId, GroupState};
+use heliograph_tasks::Supervisor;
 use tokio::sync::Semaphore;
 
 use crate::{
-    config::Config,
     health::NodeHealth,
     integrity::IntegrityChecker,
     membership::Membership,
-    process::NodeFailure,
+    process::{NodeFailure, Process},
     raft::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
         RevertedReplicas, WriteStall, raft_id, spawn_blocking,
@@ -43,6 +43,7 @@ pub(crate) struct ReplicaOpener {
     snapshot_permits: Arc<Semaphore>,
     /// Throttles the application of entries when checkpoints fall behind.
     write_stall: Arc<WriteStall>,
+    tasks: Supervisor,
 }
 
 impl ReplicaOpener {
@@ -52,8 +53,9 @@ impl ReplicaOpener {
         health: &Arc<NodeHealth>,
         checker: &Arc<IntegrityChecker>,
         reverted: &Arc<RevertedReplicas>,
-        config: &Config,
+        process: &Process,
     ) -> Arc<Self> {
+        let config = &process.config;
         Arc::new(Self {
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
@@ -64,6 +66,7 @@ impl ReplicaOpener {
             raft_config: config.raft_config(),
             snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
             write_stall: Arc::default(),
+            tasks: process.tasks.clone(),
         })
     }
 
@@ -130,8 +133,8 @@ impl ReplicaOpener {
         };
         let raft_id = raft_id(self.membership.local_id(), incarnation);
         let config = Arc::clone(&self.raft_config);
-        let group = RaftGroup::start(id, raft_id, config, network, log, replica_state).await?;
-        Ok(group)
+        let tasks = self.tasks.clone();
+        RaftGroup::start(id, raft_id, config, network, log, replica_state, tasks).await
     }
 
     /// Classifies an error from opening a replica. If the node's stores still work, only this

@@ -30,9 +30,9 @@ pub enum JoinRejection {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeFailure {
-    /// An actor exited because an invariant was violated.
-    #[error("the {0} actor died")]
-    ActorDied(&'static str),
+    /// A task or actor that the node needs panicked or ended unexpectedly.
+    #[error("task {0} failed")]
+    TaskFailed(&'static str),
     /// A Raft group stopped unexpectedly.
     #[error("raft group {0} stopped")]
     RaftStopped(u32),

@@ -6,6 +6,7 @@ pub(crate) mod storage_id;
 use std::sync::Arc;
 
 use heliograph_cluster_api::Env;
+use heliograph_tasks::Supervisor;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +28,8 @@ pub(crate) struct Process {
     pub(crate) failure: watch::Sender<Option<NodeFailure>>,
     /// Canceled when the node shuts down.
     pub(crate) stopping: CancellationToken,
+    /// Owns the node's tasks. They are canceled later than `stopping`, once Raft has stopped.
+    pub(crate) tasks: Supervisor,
 }
 
 impl Process {
@@ -39,6 +42,7 @@ impl Process {
             storage_id,
             failure: watch::Sender::new(None),
             stopping: CancellationToken::new(),
+            tasks: Supervisor::default(),
         })
     }
 

@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{GroupId, LogPosition, SnapshotReceiver, SnapshotStore};
+use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use openraft::{Instant, Raft, async_runtime::WatchReceiver, raft::TransferLeaderRequest};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -94,11 +95,12 @@ impl RaftGroup {
         network: GroupNetworkFactory,
         log: GroupLog,
         state: Arc<ReplicaState>,
+        tasks: Supervisor,
     ) -> Result<Arc<Self>, io::Error> {
         let snapshots = Arc::clone(&network.snapshots);
         let disk_stalled = Arc::clone(&network.disk_stalled);
         let (gate, at_start) = (network.gate.clone(), (log.term(), log.state().last));
-        let machine = GroupStateMachine(Arc::clone(&state));
+        let machine = GroupStateMachine(Arc::clone(&state), tasks);
         let raft = Raft::new(raft_id, config, network, log.clone(), machine).await;
         let raft = raft.map_err(io::Error::other)?;
         Ok(Arc::new(Self {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use heliograph_storage::{
     Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
 };
+use heliograph_tasks::Supervisor;
 use openraft::{EntryPayload, entry::RaftPayload};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
@@ -501,11 +502,12 @@ impl ReplicaState {
 
     /// Starts writing a checkpoint of the state at exactly the last applied log index. Returns as
     /// soon as that state is captured, while the write continues in the background.
-    pub(super) async fn start_checkpoint(self: &Arc<Self>) {
+    pub(super) async fn start_checkpoint(self: &Arc<Self>, tasks: &Supervisor) {
         let (this, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
         // A checkpoint error can be ignored here. After such an error the state store rejects all
         // writes, and the node reports a disk failure.
-        tokio::spawn(async move { drop(this.checkpoint_and_signal(signal).await) });
+        let checkpoint = async move { drop(this.checkpoint_and_signal(signal).await) };
+        tasks.spawn_critical("digest-checkpoint", checkpoint);
         let _ = frozen.await;
     }
 

@@ -269,7 +269,8 @@ async fn busy_replicas_record_same_digest_at_same_index() {
         let observer = Arc::new(SilentObserver);
         let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
         let replica = replica_with_kind(kind, 0).await;
-        let mut machine = super::state_machine::GroupStateMachine(Arc::clone(&replica.state));
+        let mut machine =
+            super::state_machine::GroupStateMachine(Arc::clone(&replica.state), Default::default());
         // Apply one entry per minute of the shard's clock. `DIGEST_PERIOD_MS` is 5 minutes, so each
         // replica must write a checkpoint at the fifth entry.
         for index in 1..=7 {

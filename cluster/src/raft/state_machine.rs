@@ -4,6 +4,7 @@ use std::{io, sync::Arc};
 
 use futures_util::{Stream, StreamExt};
 use heliograph_storage::SnapshotInfo;
+use heliograph_tasks::Supervisor;
 use openraft::{
     RaftSnapshotBuilder, Snapshot,
     storage::{EntryResponder, RaftStateMachine},
@@ -14,9 +15,10 @@ use super::{
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
-/// The adapter through which openraft applies entries to a group's state.
+/// The adapter through which openraft applies entries to a group's state. The supervisor owns the
+/// checkpoints that are written in the background.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>);
+pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>, pub(crate) Supervisor);
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
 
@@ -46,7 +48,7 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
                 responder.send(response);
             }
             if self.0.digest_period() != period {
-                self.0.start_checkpoint().await;
+                self.0.start_checkpoint(&self.1).await;
             }
         }
         Ok(())

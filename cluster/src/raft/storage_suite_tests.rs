@@ -99,7 +99,7 @@ async fn build_stores(
     );
     let replica_state = replica_state.await.unwrap();
     all_stores.lock().push(Arc::clone(&snapshot_store));
-    let inner = GroupStateMachine(Arc::new(replica_state));
+    let inner = GroupStateMachine(Arc::new(replica_state), Default::default());
     (log, TestStateMachine { inner, snapshot_store, all_stores: Arc::clone(all_stores) })
 }
 

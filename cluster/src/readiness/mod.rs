@@ -199,11 +199,7 @@ impl Readiness {
     /// accepted while it was down. Any later lag is ordinary replication delay.
     pub(crate) async fn track_initial_catch_up(self: Arc<Self>) {
         while !self.all_replicas_current() {
-            tokio::select! {
-                biased; // Check for shutdown first, and stop waiting for the replicas in that case.
-                () = self.process.stopping.cancelled() => return,
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.health.has_caught_up.send_replace(true);
     }

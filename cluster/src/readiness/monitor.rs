@@ -130,17 +130,14 @@ impl HealthMonitor {
 pub(crate) async fn run(readiness: Arc<Readiness>) {
     let Readiness { process, membership, health, .. } = &*readiness;
     let mut monitor = HealthMonitor::default();
-    let monitor_loop = async {
-        loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if monitor.was_ready || process.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
-                monitor.check_quorum(membership, health);
-                monitor.check_leaders(membership);
-            }
-            monitor.check_readiness(membership, &readiness);
+    loop {
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        if monitor.was_ready || process.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
+            monitor.check_quorum(membership, health);
+            monitor.check_leaders(membership);
         }
-    };
-    process.stopping.run_until_cancelled(monitor_loop).await;
+        monitor.check_readiness(membership, &readiness);
+    }
 }
 
 /// Clears the alarm for a lost quorum at once if all groups have a quorum again. Without this call,

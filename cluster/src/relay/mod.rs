@@ -22,8 +22,7 @@ pub(crate) mod leader;
 mod replay;
 pub(crate) mod router;
 mod session;
-pub(crate) mod tasks;
-mod traces;
+pub(crate) mod traces;
 pub(crate) mod wire;
 
 use std::{
@@ -51,7 +50,6 @@ use self::{
     },
     router::ShardRouter,
     session::manager::SessionManager,
-    tasks::Tasks,
     traces::MessageTracer,
     wire::{RelayNotice, RelayRequest},
 };
@@ -73,7 +71,6 @@ use crate::{
 pub(crate) struct RelayService {
     pub(crate) shards: Arc<LedShards>,
     pub(crate) router: Arc<ShardRouter>,
-    pub(crate) tasks: Tasks,
     service: Arc<ShardService>,
     large_content: Arc<LargeContent>,
     sessions: Arc<SessionManager>,
@@ -98,7 +95,7 @@ impl RelayService {
         readiness: &Arc<Readiness>,
         blobs: &Arc<ClusterBlobs>,
     ) -> Arc<Self> {
-        let (local, env, tasks) = (membership.local_id(), &process.env, Tasks::default());
+        let (local, env, tasks) = (membership.local_id(), &process.env, &process.tasks);
         let shards = Arc::new(LedShards {
             replicas: Arc::clone(&replicas.shards),
             leaders: Arc::clone(&membership.leaders),
@@ -112,12 +109,12 @@ impl RelayService {
         let tracer = MessageTracer::new(process, membership);
         let boot_id = env.random_u64();
         let sessions =
-            Arc::new(SessionManager::new(&router, &large_content, &tracer, &tasks, boot_id));
+            Arc::new(SessionManager::new(&router, &large_content, &tracer, tasks, boot_id));
         let sink: Weak<SessionManager> = Arc::downgrade(&sessions);
         notifier.set_local_sink(sink);
         let ephemeral =
             Arc::new(EphemeralRouter::new(Arc::clone(&router), Arc::clone(&sessions.index)));
-        service.spawn_tasks(&tasks, health);
+        service.spawn_tasks(tasks, health);
         sessions.spawn_tasks(&membership.leaders);
         let handle = Arc::new(RelayHandle {
             auth: AuthApi {
@@ -151,16 +148,7 @@ impl RelayService {
             push_triggers: Arc::clone(&service.push_triggers),
             quotas: Arc::clone(&service.sender_quotas),
         });
-        Arc::new(Self {
-            shards,
-            router,
-            tasks,
-            service,
-            large_content,
-            sessions,
-            ephemeral,
-            handle,
-        })
+        Arc::new(Self { shards, router, service, large_content, sessions, ephemeral, handle })
     }
 
     /// Returns the [`Relay`] implementation for frontends.
@@ -206,11 +194,9 @@ impl RelayService {
         }
     }
 
-    /// Stops all relay tasks and mailbox actors.
-    pub(crate) async fn stop(&self) {
-        self.tasks.cancel();
+    /// Stops all mailbox actors.
+    pub(crate) fn stop(&self) {
         self.service.stop();
-        self.tasks.wait().await;
     }
 
     /// Handles a peer's request, given without its service tag. Returns `None` if this build cannot

@@ -12,8 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use heliograph_cluster_api::admin::RebalanceProgress;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     admin::{ControllerHandle, VoterChange, VoterCheck},
@@ -39,17 +38,8 @@ const STABILIZATION_DELAY: Duration = Duration::from_secs(10);
 /// timeout, the controller plans again on its next run.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Messages for the controller actor.
-pub(crate) enum ControllerMessage {
-    /// Checks whether any replicas should move.
-    Tick,
-}
-
-/// Actor that decides which nodes should hold each group's replicas. It is supervised by
-/// `NodeActor`.
-pub(crate) struct ControllerActor;
-
-pub(crate) struct ControllerState {
+/// The task that decides which nodes should hold each group's replicas.
+pub(crate) struct Controller {
     process: Arc<Process>,
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
@@ -78,35 +68,7 @@ struct LeaderState {
     idle_at: Option<(u64, bool)>,
 }
 
-impl Actor for ControllerActor {
-    type Msg = ControllerMessage;
-    type State = ControllerState;
-    type Arguments = ControllerState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<ControllerMessage>,
-        state: ControllerState,
-    ) -> Result<ControllerState, ActorProcessingErr> {
-        myself.send_after(TICK_INTERVAL, || ControllerMessage::Tick);
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<ControllerMessage>,
-        ControllerMessage::Tick: ControllerMessage,
-        state: &mut ControllerState,
-    ) -> Result<(), ActorProcessingErr> {
-        state.tick().await;
-        let is_moving = state.membership.topology().is_some_and(|topology| topology.is_moving());
-        let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
-        myself.send_after(delay, || ControllerMessage::Tick);
-        Ok(())
-    }
-}
-
-impl ControllerState {
+impl Controller {
     pub(crate) fn new(
         process: &Arc<Process>,
         membership: &Arc<Membership>,
@@ -122,6 +84,16 @@ impl ControllerState {
             voter_check: Arc::clone(voter_check),
             started_at: Instant::now(),
             leader_state: None,
+        }
+    }
+
+    /// Periodically checks whether any replicas should move. Never returns.
+    pub(crate) async fn run(mut self) {
+        sleep(TICK_INTERVAL).await;
+        loop {
+            self.tick().await;
+            let is_moving = self.membership.topology().is_some_and(|topology| topology.is_moving());
+            sleep(if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL }).await;
         }
     }
 

@@ -7,10 +7,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
+use heliograph_tasks::Supervisor;
 use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     admin::{VoterChange, VoterCheck},
@@ -40,18 +40,8 @@ const MAX_CONCURRENT_CATCH_UPS: usize = 2;
 /// after the timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Messages for the reconciler actor.
-pub(crate) enum ReconcilerMessage {
-    /// Starts the next Raft membership change in each group that this node leads, if the group
-    /// needs one.
-    Tick,
-}
-
-/// Actor that changes the Raft membership of the groups that this node leads. It is supervised by
-/// `NodeActor`.
-pub(crate) struct ReconcilerActor;
-
-pub(crate) struct ReconcilerState {
+/// The task that changes the Raft membership of the groups that this node leads.
+pub(crate) struct Reconciler {
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     reverted: Arc<RevertedReplicas>,
@@ -61,43 +51,17 @@ pub(crate) struct ReconcilerState {
     in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Replicas for which a re-seed has been requested, by group and Raft id.
     reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
+    tasks: Supervisor,
 }
 
-impl Actor for ReconcilerActor {
-    type Msg = ReconcilerMessage;
-    type State = ReconcilerState;
-    type Arguments = ReconcilerState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<ReconcilerMessage>,
-        state: ReconcilerState,
-    ) -> Result<ReconcilerState, ActorProcessingErr> {
-        myself.send_after(TICK_INTERVAL, || ReconcilerMessage::Tick);
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<ReconcilerMessage>,
-        ReconcilerMessage::Tick: ReconcilerMessage,
-        state: &mut ReconcilerState,
-    ) -> Result<(), ActorProcessingErr> {
-        state.tick();
-        let is_moving = state.membership.topology().is_some_and(|topology| topology.is_moving());
-        let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
-        myself.send_after(delay, || ReconcilerMessage::Tick);
-        Ok(())
-    }
-}
-
-impl ReconcilerState {
+impl Reconciler {
     pub(crate) fn new(
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
         reverted: &Arc<RevertedReplicas>,
         metadata: &Arc<MetadataClient>,
         executor: &Arc<StepExecutor>,
+        tasks: &Supervisor,
     ) -> Self {
         Self {
             membership: Arc::clone(membership),
@@ -107,6 +71,17 @@ impl ReconcilerState {
             executor: Arc::clone(executor),
             in_flight: Arc::default(),
             reseed_requested: Arc::default(),
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Periodically starts the next membership change of each group. Never returns.
+    pub(crate) async fn run(self) {
+        sleep(TICK_INTERVAL).await;
+        loop {
+            self.tick();
+            let is_moving = self.membership.topology().is_some_and(|topology| topology.is_moving());
+            sleep(if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL }).await;
         }
     }
 
@@ -151,7 +126,7 @@ impl ReconcilerState {
         let (node, incarnation) = (node_of(replica), incarnation_of(replica));
         let (metadata, reseed_requested) =
             (Arc::clone(&self.metadata), Arc::clone(&self.reseed_requested));
-        tokio::spawn(async move {
+        self.tasks.spawn_critical("reseed-follower", async move {
             let command = MetadataCommand::Reseed { node, group, incarnation };
             let result = metadata.propose(&command, Instant::now() + CHANGE_TIMEOUT).await;
             tracing::error!(
@@ -162,7 +137,7 @@ impl ReconcilerState {
                  the disk of the replica's node"
             );
             if result != ProposeResult::Applied(MetadataOutcome::Done) {
-                tokio::time::sleep(CHANGE_TIMEOUT).await;
+                sleep(CHANGE_TIMEOUT).await;
                 reseed_requested.lock().remove(&(group, replica));
             }
         });
@@ -174,11 +149,11 @@ impl ReconcilerState {
         tracing::info!(group = group.id.0, ?step, "starting membership change step");
         self.in_flight.lock().insert(group.id);
         let (executor, in_flight) = (Arc::clone(&self.executor), Arc::clone(&self.in_flight));
-        tokio::spawn(async move {
+        self.tasks.spawn_critical("membership-change", async move {
             let execution = executor.execute_step(&group, &desired, step);
             match tokio::time::timeout(CHANGE_TIMEOUT, execution).await {
                 Ok(true) => {}
-                Ok(false) => tokio::time::sleep(TICK_INTERVAL).await,
+                Ok(false) => sleep(TICK_INTERVAL).await,
                 Err(_) => {
                     tracing::warn!(
                         group = group.id.0,

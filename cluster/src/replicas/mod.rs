@@ -42,6 +42,9 @@ pub(crate) enum ReplicaRequest {
     /// Stops the local replica of this group and requests that it is re-seeded, because it was
     /// rolled back or has diverged. The number is the replica's incarnation (generation).
     Quarantine(GroupId, u32, QuarantineReason),
+    /// Makes the node actor panic.
+    #[cfg(test)]
+    Panic,
 }
 
 /// The reason why a replica must be discarded and copied again from the leader (re-seeded),

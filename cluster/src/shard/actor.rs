@@ -7,6 +7,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{AttributeValue, TraceStage};
 use heliograph_storage::RowsRead;
+use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{
@@ -71,6 +72,9 @@ pub(crate) enum ShardMessage {
     DelayElapsed(BatchDelay, u64),
     /// Checks for expired data and clock jumps.
     Tick,
+    /// Makes the actor panic.
+    #[cfg(test)]
+    Panic,
 }
 
 /// Actor that collects one shard's commands into batches and proposes each batch as a Raft entry.
@@ -83,6 +87,7 @@ pub(crate) struct ShardArguments {
     pub(crate) group: Arc<RaftGroup>,
     pub(crate) time: Arc<ShardTime>,
     pub(crate) inbox: Arc<ShardInbox>,
+    pub(crate) tasks: Supervisor,
 }
 
 /// The reason why queued commands are not proposed yet.
@@ -114,6 +119,7 @@ pub(crate) struct ShardState {
     urgent: usize,
     proposal: ProposalState,
     batch_policy: BatchPolicy,
+    tasks: Supervisor,
 }
 
 impl Actor for ShardActor {
@@ -136,6 +142,7 @@ impl Actor for ShardActor {
             urgent: 0,
             proposal: ProposalState::Idle,
             batch_policy: BatchPolicy::new(Instant::now()),
+            tasks: arguments.tasks,
         })
     }
 
@@ -172,6 +179,8 @@ impl Actor for ShardActor {
                 }
             }
             ShardMessage::Tick => state.tick(&myself),
+            #[cfg(test)]
+            ShardMessage::Panic => panic!("injected panic"),
         }
         Ok(())
     }
@@ -255,7 +264,7 @@ impl ShardState {
         let data = CommandBatch { time_ms, commands }.encode();
         self.proposal = ProposalState::InFlight;
         let (group, myself) = (Arc::clone(&self.group), myself.clone());
-        tokio::spawn(async move {
+        self.tasks.spawn_critical("propose", async move {
             let message = respond_all(responders, group.propose(data).await);
             // Ignore a send error, which occurs only if the shard actor has stopped.
             let _ = myself.cast(message);

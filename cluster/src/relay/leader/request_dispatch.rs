@@ -9,6 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::Env;
+use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
@@ -37,10 +38,7 @@ use crate::{
     machine::{Command, Effect},
     mailbox::event::MailboxEvent,
     model::ShardId,
-    relay::{
-        tasks::Tasks,
-        wire::{RelayRequest, RelayResponse},
-    },
+    relay::wire::{RelayRequest, RelayResponse},
 };
 
 /// Interval at which a leader removes the leases that other nodes did not renew. This is 25% of a
@@ -101,11 +99,16 @@ impl ShardService {
     }
 
     /// Starts the leader's background tasks.
-    pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Tasks, health: &Arc<NodeHealth>) {
-        tasks.spawn(Arc::clone(self).run_lease_sweeper());
-        tasks.spawn(Arc::clone(&self.key_holders).run_revocation_notifier());
-        tasks.spawn(run_quota_sync(Arc::clone(&self.shards)));
-        tasks.spawn(Arc::clone(&self.sender_quotas).run_usage_exchange(Arc::clone(health)));
+    pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Supervisor, health: &Arc<NodeHealth>) {
+        tasks.spawn_permanent("mailbox-supervisor", self.mailboxes.registry.supervisor_stopped());
+        tasks.spawn_permanent("lease-sweeper", Arc::clone(self).run_lease_sweeper());
+        let key_holders = Arc::clone(&self.key_holders);
+        tasks.spawn_permanent("revocation-notifier", key_holders.run_revocation_notifier());
+        tasks.spawn_restarting("quota-sync", Arc::clone(&self.shards), run_quota_sync);
+        let state = (Arc::clone(&self.sender_quotas), Arc::clone(health));
+        tasks.spawn_restarting("usage-exchange", state, |(quotas, health)| {
+            quotas.run_usage_exchange(health)
+        });
     }
 
     /// Periodically removes the subscription leases and entity watches that other nodes did not

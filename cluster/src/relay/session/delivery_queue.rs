@@ -3,13 +3,11 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{CloseReason, Push};
+use heliograph_tasks::{Supervisor, catch_panic};
 use tokio::time::Instant;
 
 use super::{index::SessionIndex, shard_sessions::SessionEntry};
-use crate::{
-    model::Message,
-    relay::{large_content::LargeContent, tasks::Tasks},
-};
+use crate::{model::Message, relay::large_content::LargeContent};
 
 /// Timeout for fetching the content of a large message for a connection. After a timeout, the
 /// client must reconnect. The value is long enough for the replicas that hold the content to start.
@@ -19,7 +17,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Pusher {
     pub(super) large_content: Arc<LargeContent>,
     pub(super) index: Arc<SessionIndex>,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Supervisor,
 }
 
 impl Pusher {
@@ -36,7 +34,8 @@ impl Pusher {
             None if !needs_blob_fetch(&push) => return entry.sink.push(push),
             None => {
                 *queue = Some(VecDeque::from([push]));
-                self.tasks.spawn(Arc::clone(self).drain_push_queue(Arc::clone(entry)));
+                self.tasks
+                    .spawn("push-queue", Arc::clone(self).drain_push_queue(Arc::clone(entry)));
             }
         }
         Ok(())
@@ -45,10 +44,13 @@ impl Pusher {
     /// Fetches blobs and delivers a connection's queued pushes until the queue is empty.
     async fn drain_push_queue(self: Arc<Self>, entry: Arc<SessionEntry>) {
         while let Some(push) = pop_queued(&entry) {
-            let result = match push {
-                Push::Messages(messages) => self.fetch_and_push(&entry, messages).await,
-                push => entry.sink.push(push).or_else(|push| on_push_rejected(&entry, push)),
-            };
+            let pushing = catch_panic("push-queue", async {
+                match push {
+                    Push::Messages(messages) => self.fetch_and_push(&entry, messages).await,
+                    push => entry.sink.push(push).or_else(|push| on_push_rejected(&entry, push)),
+                }
+            });
+            let result = pushing.await.unwrap_or(Err(CloseReason::TryAgainLater));
             if let Err(reason) = result {
                 self.index.close(&entry, reason);
                 return;

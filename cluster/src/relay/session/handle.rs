@@ -105,7 +105,7 @@ impl Session for SessionHandle {
 
     fn resume_after(&self, delay: Duration) {
         let entry = Arc::clone(&self.entry);
-        self.manager.tasks.spawn(async move {
+        self.manager.tasks.spawn_critical("resume-delivery", async move {
             tokio::time::sleep(delay).await;
             entry.shard_sessions.detach(entry.id);
         });

@@ -8,6 +8,7 @@ use std::{
 };
 
 use heliograph_cluster_api::Feature;
+use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
@@ -20,7 +21,6 @@ use crate::{
         held_leases::{Grant, HeldLeases, Renewal},
         leader::granted_leases::LEASE_TTL,
         router::ShardRouter,
-        tasks::Tasks,
         wire::{RelayRequest, RelayResponse},
     },
 };
@@ -33,7 +33,7 @@ const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
 /// sessions whose lease is lost.
 pub(crate) struct LeaseKeeper {
     router: Arc<ShardRouter>,
-    tasks: Tasks,
+    tasks: Supervisor,
     shards: RwLock<BTreeMap<ShardId, Arc<ShardSessions>>>,
     leases: Mutex<HeldLeases>,
     /// Nodes to which a renewal request is in flight.
@@ -41,7 +41,7 @@ pub(crate) struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    pub(crate) fn new(router: &Arc<ShardRouter>, tasks: Tasks) -> Self {
+    pub(crate) fn new(router: &Arc<ShardRouter>, tasks: Supervisor) -> Self {
         Self {
             router: Arc::clone(router),
             tasks,
@@ -117,7 +117,7 @@ impl LeaseKeeper {
             for Renewal { node, lease, shards } in due {
                 if self.renewing.lock().insert(node) {
                     let keeper = Arc::clone(&self);
-                    self.tasks.spawn(async move {
+                    self.tasks.spawn_critical("renew-lease", async move {
                         keeper.renew_lease(node, lease, shards).await;
                         keeper.renewing.lock().remove(&node);
                     });

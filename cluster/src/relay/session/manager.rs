@@ -14,6 +14,7 @@ use std::{
 use heliograph_cluster_api::{
     AckItem, CloseReason, DeliveryWindow, Feature, Principal, Push, PushSink,
 };
+use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -36,7 +37,6 @@ use crate::{
         large_content::LargeContent,
         leader::notifier::NoticeSink,
         router::{RequestClass, ShardRouter},
-        tasks::Tasks,
         traces::MessageTracer,
         wire::{Deliver, MAX_ACK_ITEMS, RelayNotice, RelayRequest},
     },
@@ -51,7 +51,7 @@ pub(crate) struct SessionManager {
     pub(super) router: Arc<ShardRouter>,
     pub(super) large_content: Arc<LargeContent>,
     pub(super) tracer: Arc<MessageTracer>,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Supervisor,
     /// Random id of this process, which changes on every restart.
     pub(crate) boot_id: u64,
     pub(crate) index: Arc<SessionIndex>,
@@ -69,7 +69,7 @@ impl SessionManager {
         router: &Arc<ShardRouter>,
         large_content: &Arc<LargeContent>,
         tracer: &Arc<MessageTracer>,
-        tasks: &Tasks,
+        tasks: &Supervisor,
         boot_id: u64,
     ) -> Self {
         let index = Arc::default();
@@ -98,8 +98,10 @@ impl SessionManager {
 
     /// Starts the tasks that keep the sessions subscribed.
     pub(crate) fn spawn_tasks(&self, leaders: &Arc<LeaderTable>) {
-        self.tasks.spawn(Arc::clone(&self.leases).run_lease_renewal(Arc::clone(&self.index)));
-        self.tasks.spawn(Arc::clone(&self.leases).watch_leaders(Arc::clone(leaders)));
+        let renewal = Arc::clone(&self.leases).run_lease_renewal(Arc::clone(&self.index));
+        self.tasks.spawn_permanent("lease-renewal", renewal);
+        let watch = Arc::clone(&self.leases).watch_leaders(Arc::clone(leaders));
+        self.tasks.spawn_permanent("leader-watch", watch);
     }
 
     /// Creates a session and subscribes it to the device's mailbox. Returns `None` if the cluster
@@ -156,7 +158,7 @@ impl SessionManager {
                 tasks: self.tasks.clone(),
                 boot_id: self.boot_id,
             };
-            self.tasks.spawn(Arc::new(subscriber).run());
+            self.tasks.spawn_permanent("shard-subscriber", Arc::new(subscriber).run());
         })
     }
 
@@ -209,7 +211,7 @@ impl SessionManager {
         }
         let (router, entry) = (Arc::clone(&self.router), Arc::clone(entry));
         let token = self.flush_acks.token();
-        self.tasks.spawn(async move {
+        self.tasks.spawn("flush-acks", async move {
             let _token = token;
             let (mailbox, deadline) = (entry.mailbox, Instant::now() + ACK_FLUSH_TIMEOUT);
             for positions in positions.chunks(MAX_ACK_ITEMS) {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{CloseReason, Feature};
+use heliograph_tasks::Supervisor;
 use tokio::time::Instant;
 
 use super::{
@@ -22,7 +23,6 @@ use crate::{
     relay::{
         held_leases::Grant,
         router::{RequestClass, RoutedResponse, ShardRouter},
-        tasks::Tasks,
         wire::{RelayRequest, RelayResponse, SubscribeEntry, SubscribeResult},
     },
 };
@@ -43,7 +43,7 @@ pub(super) struct ShardSubscriber {
     pub(super) router: Arc<ShardRouter>,
     pub(super) index: Arc<SessionIndex>,
     pub(super) leases: Arc<LeaseKeeper>,
-    pub(super) tasks: Tasks,
+    pub(super) tasks: Supervisor,
     pub(super) boot_id: u64,
 }
 
@@ -114,7 +114,8 @@ impl ShardSubscriber {
         let can_retain = || self.router.has_feature(Feature::RetainedMessages);
         let Some(batch) = self.sessions.take_updates(can_retain) else { return };
         let subscriber = Arc::clone(self);
-        self.tasks.spawn(async move { subscriber.send_updates(batch).await });
+        self.tasks
+            .spawn_critical("session-updates", async move { subscriber.send_updates(batch).await });
     }
 
     async fn send_updates(&self, batch: UpdateBatch) {

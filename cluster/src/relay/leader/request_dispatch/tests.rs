@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_cluster_api::{DeliveryWindow, Env};
 use heliograph_storage::{self as storage, MemoryRows, RowsRead};
+use heliograph_tasks::Supervisor;
 use heliograph_transport::{BoxFuture, NodeId, SimFabric};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -120,6 +121,8 @@ struct FakeShard {
     leadership: watch::Sender<Leadership>,
     has_quorum: AtomicBool,
     is_readable: AtomicBool,
+    /// Whether the next read of the shard's rows panics.
+    panics_on_read: AtomicBool,
     observer: OnceLock<Weak<ShardService>>,
     applied: AtomicU64,
     /// Number of times that the shard's rows were read.
@@ -152,6 +155,7 @@ impl FakeShard {
             state: Mutex::new((machine, rows)),
             leadership: watch::Sender::new(leadership),
             has_quorum: true.into(),
+            panics_on_read: false.into(),
             is_readable: true.into(),
             observer: OnceLock::new(),
             applied: 0.into(),
@@ -202,6 +206,7 @@ impl ShardBackend for FakeShard {
     }
 
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
+        assert!(!self.panics_on_read.swap(false, Ordering::Relaxed), "injected panic");
         self.reads.fetch_add(1, Ordering::Relaxed);
         if self.is_readable.load(Ordering::Relaxed) {
             let (machine, rows) = &*self.state.lock();
@@ -286,6 +291,11 @@ struct Fixture {
 impl Fixture {
     /// Creates a shard leader with one registered device.
     async fn new() -> Self {
+        Self::with_sink(None).await
+    }
+
+    /// Creates a shard leader that sends its notices to `sink` instead of recording them.
+    async fn with_sink(sink: Option<Arc<dyn NoticeSink>>) -> Self {
         let topology = Topology {
             version: 1,
             members: Vec::new(),
@@ -305,8 +315,7 @@ impl Fixture {
         let notifier = Arc::new(Notifier::new(LOCAL, peers));
         let service = ShardService::new(&shards, &notifier, Env::system());
         let notices = Arc::new(RecordingSink::default());
-        let sink: Weak<RecordingSink> = Arc::downgrade(&notices);
-        notifier.set_local_sink(sink);
+        notifier.set_local_sink(Arc::downgrade(&sink.unwrap_or_else(|| notices.clone())));
         shard.observer.set(Arc::downgrade(&service)).unwrap();
         let fixture = Self { shard, service, notices, mailbox, sent: 0.into() };
         let register = Register {
@@ -388,6 +397,14 @@ impl Fixture {
             RelayResponse::Updated(results) => results[0],
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Sends the mailbox's actor an event at which it panics.
+    fn panic_actor(&self) {
+        self.shard.panics_on_read.store(true, Ordering::Relaxed);
+        let items = vec![heliograph_cluster_api::AckItem::Seq(Priority::Normal, u64::MAX)];
+        let event = MailboxEvent::Resolve { items, reply: tokio::sync::oneshot::channel().0 };
+        self.service.mailboxes.send(self.mailbox, event).unwrap();
     }
 
     fn is_passivated(&self) -> bool {
@@ -497,6 +514,58 @@ async fn actor_failure_makes_sessions_resubscribe() {
     fixture.shard.is_readable.store(true, Ordering::Relaxed);
     fixture.subscribe(2, KEY_ID).await;
     assert_eq!(fixture.drain_notices().await, (vec![1, 2, 3], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_actor_makes_sessions_resubscribe_and_loses_no_message() {
+    let fixture = Fixture::new().await;
+    fixture.send().await;
+    fixture.subscribe(1, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, (vec![1], 0));
+    fixture.panic_actor();
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+    fixture.send().await;
+    fixture.subscribe(2, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, (vec![1, 2], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_mailbox_supervisor_fails_node() {
+    struct PanickingSink;
+
+    impl NoticeSink for PanickingSink {
+        fn on_notice(&self, _: NodeId, _: RelayNotice) {
+            panic!("injected panic");
+        }
+
+        fn on_keys_revoked(&self, _: &MailboxKey, _: Option<u64>) {}
+
+        fn on_keys_changed(&self, _: &MailboxKey) {}
+    }
+
+    let sink = Arc::new(PanickingSink);
+    let (fixture, tasks) = (Fixture::with_sink(Some(sink.clone())).await, Supervisor::default());
+    fixture.service.spawn_tasks(&tasks, &crate::health::NodeHealth::new());
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    // The supervisor panics when it tells the session that the mailbox actor has failed.
+    fixture.panic_actor();
+    let failed = tokio::time::timeout(Duration::from_secs(1), tasks.failed()).await;
+    assert_eq!(failed, Ok("mailbox-supervisor"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_larger_than_one_batch_is_processed_completely() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    for _ in 0..1000 {
+        let (_, effects) = fixture.shard.apply(Command::Enqueue(fixture.next_message()));
+        fixture.service.on_applied(SHARD, 1, effects);
+    }
+    assert_eq!(fixture.drain_notices().await, ((1..=100).collect(), 0));
+    let handle = fixture.service.mailboxes.registry.get(&fixture.mailbox).unwrap();
+    assert_eq!(handle.queued_events(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,11 @@
-//! The actor that runs a node's periodic work once per heartbeat interval. It checks the disk,
+//! The task that runs a node's periodic work once per heartbeat interval. It checks the disk,
 //! sends the heartbeat, starts elections and transfers leaderships.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use heliograph_storage::GroupId;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{task::JoinSet, time::Instant};
+use heliograph_tasks::Supervisor;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     coordination::{disk_fail_safe::FailSafe, election::Elections, heartbeat::Heartbeats},
@@ -21,16 +21,9 @@ const LEADER_BALANCE_TICKS: u32 = 10;
 /// loses 400 MB between two checks, and the default minimum free space is larger than that.
 const SPACE_CHECK_TICKS: u32 = 4;
 
-/// Messages for the heartbeat actor.
-pub(crate) enum HeartbeatMessage {
-    /// The heartbeat interval has elapsed.
-    Tick,
-}
-
-/// Actor that sends this node's heartbeats to its peers. It is supervised by `NodeActor`.
-pub(crate) struct HeartbeatActor;
-
-pub(crate) struct HeartbeatState {
+/// The task that sends this node's heartbeats to its peers.
+pub(crate) struct HeartbeatLoop {
+    tasks: Supervisor,
     membership: Arc<Membership>,
     replicas: Arc<Replicas>,
     health: Arc<NodeHealth>,
@@ -38,16 +31,13 @@ pub(crate) struct HeartbeatState {
     elections: Arc<Elections>,
     fail_safe: Arc<FailSafe>,
     ticks: u32,
-    /// The task that runs the failure detector. It is separate from the heartbeat actor, so that
-    /// slow work in the actor cannot delay failure detection. The task is aborted when the actor
-    /// stops.
-    detector_task: JoinSet<()>,
     /// Groups that had no leader at the previous tick.
     leaderless: BTreeSet<GroupId>,
 }
 
-impl HeartbeatState {
+impl HeartbeatLoop {
     pub(crate) fn new(
+        tasks: &Supervisor,
         membership: &Arc<Membership>,
         replicas: &Arc<Replicas>,
         health: &Arc<NodeHealth>,
@@ -56,6 +46,7 @@ impl HeartbeatState {
         fail_safe: &Arc<FailSafe>,
     ) -> Self {
         Self {
+            tasks: tasks.clone(),
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
@@ -63,8 +54,40 @@ impl HeartbeatState {
             elections: Arc::clone(elections),
             fail_safe: Arc::clone(fail_safe),
             ticks: 0,
-            detector_task: JoinSet::new(),
             leaderless: BTreeSet::new(),
+        }
+    }
+
+    /// Runs the periodic work once per heartbeat interval. Never returns.
+    pub(crate) async fn run(mut self) {
+        sleep(HEARTBEAT_INTERVAL).await;
+        loop {
+            // Start the timer first, so that the work does not lengthen the interval.
+            let next_tick = sleep(HEARTBEAT_INTERVAL);
+            self.tick().await;
+            next_tick.await;
+        }
+    }
+
+    async fn tick(&mut self) {
+        self.fail_safe.check_stores();
+        if self.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
+            self.fail_safe.check_free_space().await;
+        }
+        if self.health.disk.is_low_on_space() {
+            self.elections.transfer_leaderships(Instant::now()).await;
+        }
+        self.heartbeats.send();
+        self.elections.retry_transfers().await;
+        self.campaign_for_leaderless_groups();
+        if self.membership.is_draining() {
+            // Transfer leaderships away on every tick, because a draining node can still win an
+            // election.
+            self.elections.transfer_leaderships(Instant::now()).await;
+        }
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(LEADER_BALANCE_TICKS) {
+            self.elections.balance_leaders().await;
         }
     }
 
@@ -78,54 +101,9 @@ impl HeartbeatState {
             if self.leaderless.contains(&group.id) {
                 let campaign =
                     Arc::clone(&self.elections).campaign_if_leaderless(Arc::clone(group));
-                tokio::spawn(campaign);
+                self.tasks.spawn("election", campaign);
             }
         }
         self.leaderless = leaderless.iter().map(|group| group.id).collect();
-    }
-}
-
-impl Actor for HeartbeatActor {
-    type Msg = HeartbeatMessage;
-    type State = HeartbeatState;
-    type Arguments = HeartbeatState;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<HeartbeatMessage>,
-        mut state: HeartbeatState,
-    ) -> Result<HeartbeatState, ActorProcessingErr> {
-        myself.send_after(HEARTBEAT_INTERVAL, || HeartbeatMessage::Tick);
-        state.detector_task.spawn(Arc::clone(&state.heartbeats).run_failure_detector());
-        Ok(state)
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<HeartbeatMessage>,
-        HeartbeatMessage::Tick: HeartbeatMessage,
-        state: &mut HeartbeatState,
-    ) -> Result<(), ActorProcessingErr> {
-        myself.send_after(HEARTBEAT_INTERVAL, || HeartbeatMessage::Tick);
-        state.fail_safe.check_stores();
-        if state.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
-            state.fail_safe.check_free_space().await;
-        }
-        if state.health.disk.is_low_on_space() {
-            state.elections.transfer_leaderships(Instant::now()).await;
-        }
-        state.heartbeats.send();
-        state.elections.retry_transfers().await;
-        state.campaign_for_leaderless_groups();
-        if state.membership.is_draining() {
-            // Transfer leaderships away on every tick, because a draining node can still win an
-            // election.
-            state.elections.transfer_leaderships(Instant::now()).await;
-        }
-        state.ticks += 1;
-        if state.ticks.is_multiple_of(LEADER_BALANCE_TICKS) {
-            state.elections.balance_leaders().await;
-        }
-        Ok(())
     }
 }
