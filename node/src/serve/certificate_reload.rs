@@ -13,7 +13,6 @@ use heliograph_server::Server;
 use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
-use tokio_util::sync::CancellationToken;
 
 use super::{certificate_renewal, components};
 use crate::{
@@ -143,24 +142,21 @@ impl CertificateMonitor {
 
     /// Monitors the node's certificates until shutdown. Raises or clears the alarm for a missing or
     /// expired certificate, and logs a daily warning about certificates that expire soon.
-    pub(super) async fn run(self: Arc<Self>, alarms: Alarms, shutdown: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, alarms: Alarms) {
         let (started, mut alarm_ticks) = (Instant::now(), tokio::time::interval(ALARM_INTERVAL));
         alarm_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut warning_ticks = tokio::time::interval(EXPIRY_WARNING_INTERVAL);
         let mut issued = self.acme.as_ref().map(AcmeFrontend::expiry);
-        let monitor = async {
-            loop {
-                tokio::select! {
-                    _ = warning_ticks.tick() => self.log_expiry_warnings(clock::since_epoch().as_secs()),
-                    () = wait_for_issuance(&mut issued) => self.update_metrics(),
-                    _ = alarm_ticks.tick() => {
-                        let now = clock::since_epoch().as_secs();
-                        self.update_alarm(&alarms, started.elapsed(), now);
-                    }
+        loop {
+            tokio::select! {
+                _ = warning_ticks.tick() => self.log_expiry_warnings(clock::since_epoch().as_secs()),
+                () = wait_for_issuance(&mut issued) => self.update_metrics(),
+                _ = alarm_ticks.tick() => {
+                    let now = clock::since_epoch().as_secs();
+                    self.update_alarm(&alarms, started.elapsed(), now);
                 }
             }
-        };
-        shutdown.run_until_cancelled(monitor).await;
+        }
     }
 
     fn log_expiry_warnings(&self, now: u64) {

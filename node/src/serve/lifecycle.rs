@@ -6,9 +6,10 @@ use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
 use heliograph_cluster_api::{Cluster, Env, entities::Entities};
 use heliograph_server::{Server, ServerStartError};
+use heliograph_tasks::Supervisor;
 use heliograph_transport::QuicNetwork;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -56,9 +57,8 @@ struct RunningNode {
     /// The token that tells the server and the background tasks to stop. It is canceled when the
     /// node shuts down.
     shutdown: CancellationToken,
-    metrics_task: JoinHandle<()>,
     /// The task that sends message traces to the OpenTelemetry collector, if tracing is enabled.
-    trace_exporter: Option<JoinHandle<()>>,
+    trace_exporter: Option<Supervisor>,
     /// Keeps the data directory locked while any component may write to it.
     _data_dir: Arc<DataDir>,
 }
@@ -188,8 +188,10 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let node = Node::start(cluster, stores, Arc::clone(&network) as _, Env::system())
         .await
         .map_err(map_start_error)?;
-    tokio::spawn(Arc::clone(&certificates).run(node.alarms(), shutdown.clone()));
-    let metrics_task = tokio::spawn(telemetry::run_metrics_upkeep(recorder, shutdown.clone()));
+    let tasks = Supervisor::new(shutdown.clone());
+    let state = (Arc::clone(&certificates), node.alarms());
+    tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
+    tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
     let cluster = Cluster {
         alarms: node.alarms(),
         relay: node.relay(),
@@ -213,7 +215,6 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         certificates,
         server,
         shutdown,
-        metrics_task,
         trace_exporter,
         _data_dir: data_dir,
     })
@@ -255,7 +256,7 @@ async fn serve(
                 renewal = next_renewal();
             }
             () = wait_for_parent_exit(parent) => return StopCause::ShutdownRequested,
-            failure = running.node.failed() => return StopCause::Failed(failure),
+            failure = running.failed() => return StopCause::Failed(failure),
             restarts = &mut disk_recovery => return StopCause::DiskRecovered { restarts },
             never = &mut drift => match never {},
             ready = await_if_some(&mut becoming_ready) => {
@@ -314,6 +315,16 @@ async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
 }
 
 impl RunningNode {
+    /// Waits for a fatal failure of the cluster node, the peer network or the server.
+    async fn failed(&self) -> NodeFailure {
+        tokio::select! {
+            biased; // Prefer the cluster node's failure, which has more detail.
+            failure = self.node.failed() => failure,
+            task = self.network.failed() => NodeFailure::TaskFailed(task),
+            task = self.server.failed() => NodeFailure::TaskFailed(task),
+        }
+    }
+
     /// Reloads the node's TLS certificates. New connections use the reloaded certificates, and
     /// existing connections stay open.
     fn reload_certificates(&self, config: &Config) {
@@ -344,13 +355,10 @@ impl RunningNode {
             self.shutdown.cancel();
             self.server.stopped().await;
             self.node.shutdown(budget.node_shutdown).await;
-            if let Err(error) = self.metrics_task.await {
-                tracing::warn!(%error, "metrics upkeep task failed");
-            }
             if let Some(trace_exporter) = self.trace_exporter {
                 // Wait only briefly for the last traces to be exported, so that a trace collector
                 // that does not respond cannot delay the shutdown.
-                let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter).await;
+                let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter.wait()).await;
             }
         };
         if tokio::time::timeout(config.shutdown.timeout, stop).await.is_err() {

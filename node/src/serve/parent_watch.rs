@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 /// Returns an error if the reader thread cannot be spawned.
 pub(super) fn watch() -> io::Result<CancellationToken> {
     let closed = CancellationToken::new();
-    let token = closed.clone();
+    // The guard also cancels the token if the thread panics, so the node cannot outlive its parent.
+    let guard = closed.clone().drop_guard();
     // Read standard input on its own thread, and never wait for that thread to finish, because a
     // blocking read cannot be canceled.
     std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
@@ -25,7 +26,7 @@ pub(super) fn watch() -> io::Result<CancellationToken> {
                 Ok(0) | Err(_) => break,
             }
         }
-        token.cancel();
+        drop(guard);
     })?;
     Ok(closed)
 }

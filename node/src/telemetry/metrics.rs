@@ -75,6 +75,12 @@ pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration)
         metric_set!(storage, &[]),
         metric_set!(cluster, cluster::metrics::LABELS),
         metric_set!(websocket, websocket::metrics::LABELS),
+        MetricSet {
+            counters: heliograph_tasks::COUNTERS,
+            gauges: &[],
+            histograms: &[],
+            labels: &[],
+        },
         server::metrics::METRICS,
         frontends::METRICS,
         METRICS,

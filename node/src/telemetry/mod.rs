@@ -7,7 +7,6 @@ pub(crate) mod traces;
 use std::{io::IsTerminal as _, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
-use tokio_util::sync::CancellationToken;
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, layer::SubscriberExt as _, reload,
     util::SubscriberInitExt as _,
@@ -96,19 +95,14 @@ pub(crate) fn init_metrics() -> Result<PrometheusHandle, BuildError> {
 }
 
 /// Periodically updates the process metrics, such as CPU and memory usage, and lets `recorder`
-/// aggregate its histogram samples. Runs until `shutdown` is canceled.
-pub(crate) async fn run_metrics_upkeep(recorder: PrometheusHandle, shutdown: CancellationToken) {
+/// aggregate its histogram samples. Never returns.
+pub(crate) async fn run_metrics_upkeep(recorder: PrometheusHandle) {
     let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let process = metrics_process::Collector::default();
     loop {
-        tokio::select! {
-            biased; // Check for shutdown before updating the metrics.
-            () = shutdown.cancelled() => return,
-            _ = ticks.tick() => {
-                process.collect();
-                recorder.run_upkeep();
-            }
-        }
+        ticks.tick().await;
+        process.collect();
+        recorder.run_upkeep();
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use heliograph_cluster::Tracer;
 use heliograph_cluster_api::{AttributeValue, Span, TraceSink, TraceStage};
 use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_tasks::Supervisor;
 use http_body_util::Full;
 use hyper::{Request, Response};
 use opentelemetry::{
@@ -21,7 +22,6 @@ use opentelemetry_sdk::{
 };
 use tokio::{
     sync::mpsc,
-    task::JoinHandle,
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -43,12 +43,13 @@ const REQUEST_LIMITS: RequestLimits =
 
 /// Starts the trace exporter. Returns `None` if no collector is configured.
 ///
-/// After `shutdown` is canceled, the task exports the remaining spans and exits.
+/// After `shutdown` is canceled, the task exports the remaining spans and exits. The returned
+/// supervisor waits for that. If the task panics, all further spans are counted as dropped.
 pub(crate) fn spawn_exporter(
     config: &TracesSection,
     node: u16,
     shutdown: CancellationToken,
-) -> Result<Option<(Tracer, JoinHandle<()>)>, opentelemetry_otlp::ExporterBuildError> {
+) -> Result<Option<(Tracer, Supervisor)>, opentelemetry_otlp::ExporterBuildError> {
     let Some(collector) = &config.collector_url else { return Ok(None) };
     let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
     let client = OtlpHttpClient(EgressClient::new(EgressPolicy::allow_all()));
@@ -61,7 +62,8 @@ pub(crate) fn spawn_exporter(
     ]);
     exporter.set_resource(&resource.build());
     let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
-    let task = tokio::spawn(run_exporter(exporter, spans, shutdown));
+    let task = Supervisor::default();
+    task.spawn("trace-exporter", run_exporter(exporter, spans, shutdown));
     Ok(Some((Tracer::new(config.sample_ratio, Arc::new(OtlpSink { node, queue })), task)))
 }
 

@@ -13,3 +13,4 @@ mod ignored_tests;
 mod layers;
 mod metrics;
 mod module_cycles;
+mod task_spawning;
