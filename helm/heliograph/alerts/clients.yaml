@@ -49,11 +49,12 @@ groups:
         expr: >-
           increase(heliograph_server_panics_total[1h]) + increase(heliograph_cluster_session_panics_total[1h])
           + increase(heliograph_transport_handler_panics_total[1h]) > 0
+          or increase(heliograph_tasks_failures_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A task on a node panicked and its connection was closed
+          summary: A task on a node panicked or ended unexpectedly
           runbook: docs/runbooks.md#heliographpanics
-          action: Report the bug, and include the log lines around `panicked`.
+          action: Report the bug, and include the log lines around `panicked` or `task failed`.
       - alert: HeliographTakeoverRequestsPending
         expr: max by (namespace, job) (heliograph_mosa_takeover_requests) > 0
         for: 10m

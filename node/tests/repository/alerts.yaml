@@ -338,6 +338,13 @@ tests:
       - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographPanics"}', value: 1}]}
       - {expr: *firing, eval_time: 100m, exp_samples: []}
 
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_tasks_failures_total', values: '0x20 1x180'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographPanics"}', value: 1}]}
+
   # Every node reports the same takeover requests.
   - interval: 1m
     input_series:
