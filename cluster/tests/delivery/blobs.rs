@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    FetchOptions, NewMessage, RelayError, SUPPORTED_FEATURES,
+    CloseReason, FetchOptions, NewMessage, Push, PushSink, RelayError, SUPPORTED_FEATURES,
     admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth},
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
@@ -51,6 +51,35 @@ fn sim_new_cluster_accepts_large_message_as_soon_as_it_is_ready() {
             assert_eq!(features, [SUPPORTED_FEATURES; NODES], "seed {seed}");
         });
     }
+}
+
+#[test]
+fn sim_panic_while_pushing_large_message_closes_only_that_connection() {
+    /// A connection that panics when it receives messages, and records why it is closed.
+    #[derive(Default)]
+    struct PanickingSink(std::sync::OnceLock<CloseReason>);
+
+    impl PushSink for PanickingSink {
+        fn push(&self, push: Push) -> Result<(), Push> {
+            let Push::Close(reason) = push else { panic!("injected panic") };
+            self.0.get_or_init(|| reason);
+            Ok(())
+        }
+    }
+
+    simulate(70, |seed| async move {
+        let (cluster, alice, bob) = start_cluster(seed).await;
+        let principal = bob.authenticate(&cluster, 0).await.unwrap();
+        let sink = std::sync::Arc::<PanickingSink>::default();
+        let session = cluster.relay(0).connect(&principal, &[], WINDOW, sink.clone());
+        cluster.relay(0).send(large_message(&alice, &bob, "1", 100_000), deadline()).await.unwrap();
+        eventually("the connection is closed", TEST_TIMEOUT, async || sink.0.get().is_some()).await;
+        assert_eq!(sink.0.get(), Some(&CloseReason::TryAgainLater));
+        drop(session);
+        let mut connection = bob.connect(&cluster, 0, WINDOW).await;
+        connection.wait_for_messages(1).await;
+        assert_eq!(cluster.node(0).ready().await, Ok(()));
+    });
 }
 
 #[test]
