@@ -1,9 +1,10 @@
 //! Quota overrides for individual devices.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Limits that override the cluster defaults for one device. A `None` field uses the default.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quota {
     /// Maximum number of pending messages from one sender, across all mailboxes. 0 means unlimited.

@@ -1,11 +1,12 @@
 //! Settings that operators can change at run time, with the text format of their values.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::{Size, Subnet};
 
 /// The policy for registering new devices.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RegistrationPolicy {
     /// Any client may register. A device id belongs to the first public key that claims it.

@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use utoipa::ToSchema;
 
 /// Maximum length of a device id, in bytes. This is enough for the hashes and names that MOSA uses
 /// as ids.
@@ -103,6 +104,9 @@ macro_rules! id {
 
 id!(
     /// The id of a device, such as a phone or a gateway. Each device has one mailbox.
+    #[derive(ToSchema)]
+    #[schema(as = Id, value_type = String, format = "id", min_length = 1, max_length = 128)]
+    #[schema(examples("alice"))]
     DeviceId, MAX_DEVICE_ID_BYTES
 );
 id!(
@@ -110,6 +114,10 @@ id!(
     ///
     /// If another sender has already used the id in the same mailbox, the id gets a suffix
     /// ([`MessageId::with_sender_suffix`]).
+    #[derive(ToSchema)]
+    #[schema(as = ShownId, value_type = String, format = "id", min_length = 1, max_length = 145)]
+    #[schema(description = "The id of a message in its mailbox. This is the sender's id, with a \
+        suffix if another sender has already used the same id.")]
     MessageId, MAX_MESSAGE_ID_BYTES + SUFFIX_BYTES
 );
 id!(

@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use utoipa::ToSchema;
 
 use super::RelayError;
 use crate::{device_link::DeviceLink, model::DeviceId};
@@ -58,8 +59,9 @@ pub trait Contacts: Send + Sync + 'static {
 
 /// The senders from which a device accepts messages and calls. Approved contacts are always
 /// accepted, and blocked contacts never are.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
+#[schema(as = Accepts)]
 pub enum AcceptPolicy {
     /// Accepts all senders that are not blocked.
     #[default]
@@ -74,7 +76,7 @@ pub enum AcceptPolicy {
 }
 
 /// A device's decision to approve or block another device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ContactState {
     /// The contact's messages and calls are accepted, and the contact may learn whether the device

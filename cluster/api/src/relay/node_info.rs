@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::{Quota, client_policy::ClientPolicy, model::DeviceId};
 
@@ -38,7 +39,7 @@ pub trait NodeInfo: Send + Sync + 'static {
 }
 
 /// The health of the relay, as seen by this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RelayHealth {
     /// Every shard has a leader with a quorum, as far as this node knows.
