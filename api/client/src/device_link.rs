@@ -10,9 +10,9 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use heliograph_cluster_api::model::DeviceId;
+use heliograph_mosa_wire::devices::{LinkList, LinkRequest, LinkResponse};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
 
 use crate::{Client, ClientError, CryptoError, DeviceEncryptionKey, DeviceKey, rest::parse};
 
@@ -115,22 +115,6 @@ impl LinkRole {
     }
 }
 
-#[derive(Deserialize)]
-struct OfferResponse {
-    code: String,
-}
-
-#[derive(Deserialize)]
-struct LinkedDevice {
-    device_id: DeviceId,
-    keys: String,
-}
-
-#[derive(Deserialize)]
-struct LinkList {
-    links: Vec<LinkedDevice>,
-}
-
 impl Client {
     /// Creates a link code to enter on another device of the same person.
     ///
@@ -146,12 +130,10 @@ impl Client {
     ) -> Result<LinkCode, ClientError> {
         let mut offer = LinkCode { code: String::new(), secret: [0; SECRET_BYTES] };
         getrandom::fill(&mut offer.secret).expect("the OS random number generator is available");
-        let mut body = self.ownership_proof(&own_key.contact().device, key).await?;
-        body["keys"] = offer.wrap_key(LinkRole::Initiator, own_key).into();
-        let response =
-            self.call_authenticated(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
-        offer.code = parse::<OfferResponse>(&response)?.code;
-        Ok(offer)
+        match self.post_link(key, own_key, &offer, LinkRole::Initiator).await? {
+            LinkResponse::Offered { code, .. } => Ok(LinkCode { code, ..offer }),
+            LinkResponse::Linked { .. } => Err(ClientError::InvalidResponse),
+        }
     }
 
     /// Links this device with the device that created `code`, and returns that device's encryption
@@ -168,13 +150,28 @@ impl Client {
         own_key: &DeviceEncryptionKey,
         code: &LinkCode,
     ) -> Result<Result<DeviceEncryptionKey, CryptoError>, ClientError> {
-        let mut body = self.ownership_proof(&own_key.contact().device, key).await?;
-        body["code"] = code.code.as_str().into();
-        body["keys"] = code.wrap_key(LinkRole::Responder, own_key).into();
-        let response =
-            self.call_authenticated(Method::POST, PATH, Some(&body), Duration::ZERO).await?;
-        let LinkedDevice { device_id, keys } = parse(&response)?;
-        Ok(code.unwrap_key(LinkRole::Initiator, &device_id, &keys))
+        match self.post_link(key, own_key, code, LinkRole::Responder).await? {
+            LinkResponse::Linked { device_id, keys, .. } => {
+                Ok(code.unwrap_key(LinkRole::Initiator, &device_id, &keys))
+            }
+            LinkResponse::Offered { .. } => Err(ClientError::InvalidResponse),
+        }
+    }
+
+    async fn post_link(
+        &self,
+        key: &DeviceKey,
+        own_key: &DeviceEncryptionKey,
+        code: &LinkCode,
+        role: LinkRole,
+    ) -> Result<LinkResponse, ClientError> {
+        let request = LinkRequest {
+            code: (role == LinkRole::Responder).then(|| code.code.clone()),
+            keys: code.wrap_key(role, own_key),
+            public_key: STANDARD.encode(key.public_key()),
+            proof: self.ownership_proof(&own_key.contact().device, key).await?,
+        };
+        self.send_json(Method::POST, PATH, &request).await
     }
 
     /// Lists the devices that are linked with this device.

@@ -2,15 +2,16 @@
 
 use std::{ops::Range, time::Duration};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
+use heliograph_mosa_wire::files::{Chunk, UploadMetadata, UploadStatus};
 use http::{HeaderValue, Method, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
-use serde_json::json;
 
-use crate::{Client, ClientError, rest::parse};
+use crate::{
+    Client, ClientError,
+    rest::{parse, to_json},
+};
 
 /// The description of a file that is uploaded in chunks and sent to another device.
 #[derive(Clone, Debug)]
@@ -26,16 +27,6 @@ pub struct FileUpload {
     pub priority: Priority,
     /// The number of chunks into which the uploaded file is split.
     pub total_chunks: u32,
-}
-
-/// The server's response to an uploaded chunk, which shows whether the whole file has arrived.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[non_exhaustive]
-pub struct UploadStatus {
-    /// The id with which the recipient downloads the uploaded file.
-    pub file_id: String,
-    /// Whether the server has stored all chunks of the file and has notified the recipient.
-    pub complete: bool,
 }
 
 /// Returns the time needed to transfer `bytes` over a slow link of 1 KiB/s. This time is added to
@@ -56,28 +47,23 @@ impl Client {
         index: u32,
         data: &[u8],
     ) -> Result<UploadStatus, ClientError> {
-        let mut body = json!({
-            "message_id": upload.id.as_str(),
-            "recipient_id": upload.recipient.as_str(),
-            "priority": upload.priority.name(),
-            "chunk_index": index,
-            "total_chunks": upload.total_chunks,
-            "chunk_data": STANDARD.encode(data),
+        let body = to_json(&Chunk {
+            total_chunks: upload.total_chunks,
+            chunk_index: index,
+            recipient_id: Some(upload.recipient.clone()),
+            is_last: false,
+            metadata: UploadMetadata {
+                message_id: upload.id.clone(),
+                file_name: Some(upload.name.clone()).filter(|name| !name.is_empty()),
+                mime_type: None,
+                priority: upload.priority,
+                ttl: None,
+                receipt: false,
+            },
+            chunk_data: data.to_vec(),
         });
-        if !upload.name.is_empty() {
-            body["file_name"] = upload.name.as_str().into();
-        }
-        let path = "/api/v1/files/chunk";
-        parse(
-            &self
-                .call_authenticated(
-                    Method::POST,
-                    path,
-                    Some(&body),
-                    transfer_time(data.len() as u64),
-                )
-                .await?,
-        )
+        let (path, wait) = ("/api/v1/files/chunk", transfer_time(data.len() as u64));
+        parse(&self.call_authenticated(Method::POST, path, Some(&body), wait).await?)
     }
 
     /// Downloads a byte range of a file. The result is shorter or empty if the range passes the end

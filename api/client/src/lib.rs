@@ -53,8 +53,7 @@ mod types;
 mod websocket;
 
 pub use admin::{
-    AdminClient, AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, NodeChange,
-    NodeChangeOutcome, RejectedImport, TakeoverRequest,
+    AdminClient, NodeChange, NodeChangeOutcome,
     maintenance::AuditEntry,
     mesh::{
         GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
@@ -74,17 +73,23 @@ pub use crypto::{
 pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
-pub use files::{FileUpload, UploadStatus};
+pub use files::FileUpload;
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
-pub use types::{
-    AckMode, DeliveryReport, FileNotification, GatewayCapabilities, GatewayStatus, OutgoingMessage,
-    ReceiveOptions, ReceivedMessage, SendReceipt,
-};
+pub use types::{AckMode, ReceiveOptions};
 pub use websocket::{
     EphemeralKind, EventStream, MessageSender,
     event::{AuthMethod, ClientEvent},
 };
 
 pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};
+pub use heliograph_mosa_wire::{
+    admin::{
+        AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, RejectedImport,
+        TakeoverRequest,
+    },
+    files::UploadStatus,
+    messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
+    status::{GatewayCapabilities, GatewayStatus},
+};

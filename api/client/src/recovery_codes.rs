@@ -1,10 +1,10 @@
 //! Recovery codes, which let a new phone take over the id of a lost device.
 
-use std::time::Duration;
-
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::{ApiKey, RecoveryCode, model::DeviceId};
+use heliograph_mosa_wire::auth::{NewRecoveryCode, OwnershipProof};
 use http::Method;
-use serde_json::json;
+use serde::de::IgnoredAny;
 
 use crate::{Client, ClientError, DeviceKey};
 
@@ -23,13 +23,17 @@ impl Client {
         code: &RecoveryCode,
         current_code: Option<&RecoveryCode>,
     ) -> Result<(), ClientError> {
-        let mut body = match current_code {
-            Some(current_code) => json!({ "recovery_code": current_code.expose() }),
-            None => self.ownership_proof(device, key).await?,
+        let mut request = NewRecoveryCode {
+            new_code: code.clone(),
+            recovery_code: current_code.cloned(),
+            public_key: None,
+            proof: OwnershipProof::default(),
         };
-        body["new_code"] = code.expose().into();
-        self.call_authenticated(Method::PUT, "/api/v1/auth/recovery", Some(&body), Duration::ZERO)
-            .await?;
+        if current_code.is_none() {
+            request.public_key = Some(STANDARD.encode(key.public_key()));
+            request.proof = self.ownership_proof(device, key).await?;
+        }
+        self.send_json::<IgnoredAny>(Method::PUT, "/api/v1/auth/recovery", &request).await?;
         Ok(())
     }
 

@@ -8,6 +8,11 @@ use heliograph_cluster_api::{
     AcceptPolicy, AckItem, ApiKey, Clock, ContactState, Env, RecoveryCode, RevokeScope,
     model::DeviceId,
 };
+use heliograph_mosa_wire::{
+    auth::{Challenge, OwnershipProof, Registered, RegistrationRequest, RevokeRequest},
+    devices::{SetContact, SetPolicy},
+    messages::{Acknowledged, Acknowledgement},
+};
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::HttpsConnector;
@@ -16,13 +21,16 @@ use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, de::DeserializeOwned};
-use serde_json::{Value, json};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{
     ApiError, ClientError, Contact, DeviceEncryptionKey, DeviceKey, Endpoint, GatewayStatus,
-    OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt, types::ack_fields,
+    OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt,
 };
 
 /// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 4 MiB of
@@ -102,25 +110,6 @@ impl fmt::Debug for Client {
     }
 }
 
-#[derive(Deserialize)]
-struct RegisterResponse {
-    api_key: String,
-}
-
-#[derive(Deserialize)]
-struct ChallengeResponse {
-    challenge: String,
-    text: String,
-    #[serde(default)]
-    #[serde(rename = "sealed")]
-    encrypted: String,
-}
-
-#[derive(Deserialize)]
-struct AckResponse {
-    acknowledged: u32,
-}
-
 impl Client {
     /// Creates a client for the gateway at `url`, such as `https://gateway.example`.
     ///
@@ -192,12 +181,8 @@ impl Client {
         key: &DeviceKey,
         code: Option<&RecoveryCode>,
     ) -> Result<ApiKey, ClientError> {
-        let mut body = self.ownership_proof(device, key).await?;
-        body["device_id"] = device.as_str().into();
-        if let Some(code) = code {
-            body["recovery_code"] = code.expose().into();
-        }
-        self.post_registration(&body).await
+        let proof = self.ownership_proof(device, key).await?;
+        self.post_registration(device.clone(), &key.public_key(), proof, code.cloned()).await
     }
 
     /// Registers a device using only its X25519 encryption key. That key cannot sign, so the client
@@ -211,40 +196,43 @@ impl Client {
         key: &DeviceEncryptionKey,
     ) -> Result<ApiKey, ClientError> {
         let Contact { device, key: public } = key.contact();
-        let mut body = json!({
-            "device_id": device.as_str(),
-            "public_key": STANDARD.encode(public),
-        });
         let query = format!("&public_key={}", hex::encode(public));
         let challenge = self.challenge(&device, &query).await?;
-        let encrypted = challenge.and_then(|challenge| STANDARD.decode(challenge.encrypted).ok());
-        if let Some(decrypted) =
-            encrypted.and_then(|encrypted| key.decrypt_challenge(&encrypted).ok())
-        {
-            self.verify_gateway_name(&decrypted)?;
-            body["opened"] = decrypted.into();
+        let encrypted = challenge.and_then(|challenge| STANDARD.decode(challenge.encrypted?).ok());
+        let decrypted = encrypted.and_then(|encrypted| key.decrypt_challenge(&encrypted).ok());
+        if let Some(decrypted) = &decrypted {
+            self.verify_gateway_name(decrypted)?;
         }
-        self.post_registration(&body).await
+        let proof = OwnershipProof { decrypted, ..OwnershipProof::default() };
+        self.post_registration(device, &public, proof, None).await
     }
 
-    async fn post_registration(&self, body: &Value) -> Result<ApiKey, ClientError> {
-        let path = "/api/v1/auth/register";
-        let response = self.call(Method::POST, path, Some(body), Duration::ZERO).await?;
-        parse::<RegisterResponse>(&response).map(|response| ApiKey::from_text(&response.api_key))
+    async fn post_registration(
+        &self,
+        device_id: DeviceId,
+        public_key: &[u8],
+        proof: OwnershipProof,
+        recovery_code: Option<RecoveryCode>,
+    ) -> Result<ApiKey, ClientError> {
+        let public_key = STANDARD.encode(public_key);
+        let request =
+            RegistrationRequest { device_id, public_key, proof, invite: None, recovery_code };
+        let (path, body) = ("/api/v1/auth/register", to_json(&request));
+        let response = self.call(Method::POST, path, Some(&body), Duration::ZERO).await?;
+        parse::<Registered>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
 
-    /// Builds the JSON fields that prove that `device` owns `key`. The fields always include the
-    /// public key. If the server issues challenges (texts to sign), they also include a challenge
-    /// and its signature.
+    /// Signs a challenge to prove that `device` owns `key`. The proof is empty if the server does
+    /// not issue challenges.
     pub(crate) async fn ownership_proof(
         &self,
         device: &DeviceId,
         key: &DeviceKey,
-    ) -> Result<Value, ClientError> {
-        let mut proof = json!({ "public_key": STANDARD.encode(key.public_key()) });
-        if let Some(ChallengeResponse { challenge, text, .. }) = self.challenge(device, "").await? {
-            proof["signature"] = STANDARD.encode(key.sign(text.as_bytes())).into();
-            proof["challenge"] = challenge.into();
+    ) -> Result<OwnershipProof, ClientError> {
+        let mut proof = OwnershipProof::default();
+        if let Some(Challenge { challenge, text, .. }) = self.challenge(device, "").await? {
+            proof.signature = Some(key.sign(text.as_bytes()).to_vec());
+            proof.challenge = Some(challenge);
         }
         Ok(proof)
     }
@@ -255,11 +243,11 @@ impl Client {
         &self,
         device: &DeviceId,
         extra_query: &str,
-    ) -> Result<Option<ChallengeResponse>, ClientError> {
+    ) -> Result<Option<Challenge>, ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
         let path = format!("/api/v1/auth/challenge?device_id={device}{extra_query}");
         let challenge = match self.call(Method::GET, &path, None, Duration::ZERO).await {
-            Ok(response) => parse::<ChallengeResponse>(&response)?,
+            Ok(response) => parse::<Challenge>(&response)?,
             Err(ClientError::Rejected(rejection)) if rejection.status == 404 => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -289,13 +277,8 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn revoke(&self, scope: RevokeScope) -> Result<(), ClientError> {
-        let scope = match scope {
-            RevokeScope::ThisKey => "key",
-            RevokeScope::AllKeys => "all",
-        };
-        let body = json!({ "scope": scope });
-        self.call_authenticated(Method::POST, "/api/v1/auth/revoke", Some(&body), Duration::ZERO)
-            .await?;
+        let request = RevokeRequest { scope };
+        self.send_json::<IgnoredAny>(Method::POST, "/api/v1/auth/revoke", &request).await?;
         Ok(())
     }
 
@@ -306,9 +289,7 @@ impl Client {
     /// [`ClientError::ConnectionLost`] or [`ClientError::Timeout`], the message may have been
     /// accepted.
     pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
-        let body = message.to_json();
-        let path = "/api/v1/messages/send";
-        parse(&self.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await?)
+        self.send_json(Method::POST, "/api/v1/messages/send", message).await
     }
 
     /// Sets the default policy for which senders may message this device.
@@ -316,14 +297,8 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn set_contact_policy(&self, policy: AcceptPolicy) -> Result<(), ClientError> {
-        let body = json!({ "accept": policy });
-        self.call_authenticated(
-            Method::PUT,
-            "/api/v1/contacts/policy",
-            Some(&body),
-            Duration::ZERO,
-        )
-        .await?;
+        let request = SetPolicy { accept: policy, written_to: Vec::new() };
+        self.send_json::<IgnoredAny>(Method::PUT, "/api/v1/contacts/policy", &request).await?;
         Ok(())
     }
 
@@ -339,7 +314,7 @@ impl Client {
     ) -> Result<(), ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
         let path = format!("/api/v1/contacts/{device}");
-        let body = state.map(|state| json!({ "state": state }));
+        let body = state.map(|state| to_json(&SetContact { state }));
         let method = if body.is_some() { Method::PUT } else { Method::DELETE };
         self.call_authenticated(method, &path, body.as_ref(), Duration::ZERO).await?;
         Ok(())
@@ -365,11 +340,18 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<u32, ClientError> {
-        let body = ack_fields(items);
-        let path = "/api/v1/messages/acknowledge";
-        let response =
-            self.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await?;
-        parse::<AckResponse>(&response).map(|response| response.acknowledged)
+        let (path, request) = ("/api/v1/messages/acknowledge", Acknowledgement::from(items));
+        Ok(self.send_json::<Acknowledged>(Method::POST, path, &request).await?.acknowledged)
+    }
+
+    /// Makes an authenticated request with a JSON body, and parses the JSON response.
+    pub(crate) async fn send_json<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        parse(&self.call_authenticated(method, path, Some(&to_json(body)), Duration::ZERO).await?)
     }
 
     pub(crate) async fn call_authenticated(
@@ -448,6 +430,10 @@ pub(crate) fn request_error(error: legacy::Error) -> ClientError {
     } else {
         ClientError::ConnectionLost
     }
+}
+
+pub(crate) fn to_json(body: &impl Serialize) -> Value {
+    serde_json::to_value(body).expect("requests always serialize to JSON")
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ClientError> {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{ClientPolicy, Relay, model::DeviceId};
-use heliograph_server::{BandwidthLimiter, RequestContext, Throttle, TrafficDirection};
+use heliograph_server::{BandwidthLimiter, ClientContext, Throttle, TrafficDirection};
 use tokio::time::Instant;
 
 /// Interval between checks of whether any bandwidth limit is configured.
@@ -37,10 +37,10 @@ impl DeviceBandwidth {
     }
 
     /// Applies the device's bandwidth limit to the request body and the response body.
-    pub(crate) fn apply_throttle(self: &Arc<Self>, ctx: &mut RequestContext, device: &DeviceId) {
+    pub(crate) fn apply_throttle(self: &Arc<Self>, client: &ClientContext, device: &DeviceId) {
         if self.is_enabled() {
             let bandwidth = Arc::clone(self);
-            ctx.throttle(Arc::new(DeviceThrottle { bandwidth, device: device.clone() }));
+            client.set_throttle(Arc::new(DeviceThrottle { bandwidth, device: device.clone() }));
         }
     }
 

@@ -63,3 +63,8 @@ heliograph_server::codes! {
     /// The frame type is part of the MOSA protocol, but this gateway does not implement it.
     NOT_SUPPORTED = 501 "not_supported", "This gateway does not support this WebSocket frame type", "Stop sending this frame type, or use a gateway that supports it.";
 }
+
+heliograph_server::problems!(pub(crate) SendProblems:
+    NOT_ACCEPTED, MESSAGE_CONFLICT, CONTACTS_FULL, CONTENT_TOO_LARGE, MAILBOX_FULL, SENDER_FULL,
+    NO_SPACE,
+);

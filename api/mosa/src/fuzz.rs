@@ -7,7 +7,7 @@ use heliograph_cluster_api::ClientPolicy;
 
 use crate::{
     auth::registration::parse_registration,
-    devices::api_keys::parse_scope,
+    devices::api_keys::parse_revocation,
     wire::{fields::JsonObject, message},
 };
 
@@ -16,7 +16,9 @@ use crate::{
 pub fn request(input: &[u8]) {
     let Ok(object) = JsonObject::parse(input) else { return };
     let policy = ClientPolicy::default();
-    if let Ok(request) = message::MessageRequest::parse(&object, &policy) {
+    if let Ok(message::MessageRequest { message: request, .. }) =
+        message::MessageRequest::parse(&object, &policy)
+    {
         assert!(!request.content.is_empty() && request.content.len() <= policy.max_content_bytes);
         assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= policy.max_ttl));
     }
@@ -24,7 +26,7 @@ pub fn request(input: &[u8]) {
         assert!(items.len() <= message::MAX_ACK_ITEMS);
     }
     let _ = parse_registration(&object);
-    let _ = parse_scope(&object);
+    let _ = parse_revocation(&object);
     let mut encoded = vec![b'{'];
     for (index, (name, value)) in object.fields().enumerate() {
         if index > 0 {

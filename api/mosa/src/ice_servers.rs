@@ -4,8 +4,8 @@
 
 use std::{fmt, time::Duration};
 
+use heliograph_mosa_wire::status::IceServer;
 use ring::hmac;
-use serde_json::{Value, json};
 
 use crate::wire::base64;
 
@@ -59,18 +59,21 @@ impl IceServers<'_> {
     ///
     /// TURN servers relay any traffic, so they are listed only for authenticated devices.
     /// `pseudonym` distinguishes the device without revealing its id.
-    pub(crate) fn to_json(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<Value> {
+    pub(crate) fn list(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<IceServer> {
         let mut servers = Vec::new();
         if !self.stun_urls.is_empty() {
-            servers.push(json!({ "urls": self.stun_urls }));
+            servers.push(IceServer {
+                urls: self.stun_urls.clone(),
+                username: None,
+                credential: None,
+            });
         }
         if self.has_turn()
             && let (Some(pseudonym), Some(secret)) = (pseudonym, self.turn_secret)
         {
             let username = format!("{}:{pseudonym}", now_ms / 1000 + TURN_CREDENTIAL_TTL.as_secs());
-            let credential = secret.password(&username);
-            let urls = &self.turn_urls;
-            servers.push(json!({ "urls": urls, "username": username, "credential": credential }));
+            let (urls, credential) = (self.turn_urls.clone(), Some(secret.password(&username)));
+            servers.push(IceServer { urls, username: Some(username), credential });
         }
         servers
     }
@@ -78,6 +81,8 @@ impl IceServers<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -90,10 +95,10 @@ mod tests {
             turn_urls: vec!["turn:t:1".into()],
             turn_secret: Some(&secret),
         };
-        let entries = servers.to_json(Some("ab"), 1_800_000_000_000);
+        let entries = json!(servers.list(Some("ab"), 1_800_000_000_000));
         assert_eq!(entries[1]["username"], "1800086400:ab");
         assert_eq!(entries[1]["credential"], "cZnKjRyzNRgcjMzFB3QchTgYy+8=");
-        assert_eq!(servers.to_json(None, 0), [json!({ "urls": ["stun:t:1"] })]);
-        assert_eq!(IceServers::default().to_json(Some("ab"), 0), [] as [Value; 0]);
+        assert_eq!(json!(servers.list(None, 0)), json!([{ "urls": ["stun:t:1"] }]));
+        assert_eq!(IceServers::default().list(Some("ab"), 0), []);
     }
 }

@@ -55,10 +55,6 @@ mod timeout;
 mod wire;
 
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
+pub use heliograph_mosa_wire::{JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL};
 pub use ice_servers::TurnSecret;
 pub use routes::MosaFrontend;
-
-/// WebSocket subprotocol for JSON frames. This is the default if the client requests none.
-pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";
-/// WebSocket subprotocol for frames encoded as MessagePack instead of JSON.
-pub const MSGPACK_SUBPROTOCOL: &str = "mosa.v1.msgpack";

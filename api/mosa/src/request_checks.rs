@@ -1,16 +1,51 @@
-//! Checks that run before a handler: request headers, API key and per-device rate limit.
+//! Extractors for the checks that run before a handler: request headers, API key and per-device
+//! rate limit.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
+use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams, Request};
 use bytes::Bytes;
 use heliograph_cluster_api::{Cluster, Env, Principal, Relay, model::DeviceId};
-use heliograph_server::{Problem, RateLimitStatus, RateLimiter, RequestContext};
-use http::Method;
+use heliograph_server::{
+    ClientContext, FieldError, Problem, RateLimitStatus, RateLimiter, RequestBody, bearer_token,
+    check_content_length, has_body, problems,
+};
+use http::{HeaderMap, Method, request::Parts};
 use tokio::time::Instant;
 
 use crate::{
-    bandwidth::DeviceBandwidth, config::MosaConfig, timeout::RequestTimeout, wire::headers,
+    bandwidth::DeviceBandwidth,
+    codes,
+    config::MosaConfig,
+    timeout::RequestTimeout,
+    wire::{
+        fields::{self, field_error},
+        headers,
+    },
 };
+
+problems!(pub(crate) HeaderProblems:
+    codes::NOT_ACCEPTABLE, codes::TIMESTAMP_MISSING, codes::TIMESTAMP_INVALID,
+    codes::TIMESTAMP_SKEWED,
+);
+problems!(pub(crate) KeyProblems:
+    codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::DEVICE_BANNED, codes::RATE_LIMITED,
+    codes::UNAVAILABLE, codes::STORAGE_FAILED,
+);
+problems!(pub(crate) BodyProblems:
+    codes::BAD_JSON, codes::VALIDATION_FAILED, codes::LENGTH_REQUIRED,
+    codes::UNSUPPORTED_MEDIA_TYPE,
+);
+
+/// The OpenAPI description of the header that [`Authorizer::check_headers`] requires.
+#[derive(utoipa::IntoParams)]
+#[into_params(names("X-MOSA-Timestamp"), parameter_in = Header)]
+pub(crate) struct Timestamp(
+    /// The current Unix time in seconds. If the gateway rejects it, the problem has the gateway's
+    /// time in `server_time`.
+    #[expect(dead_code, reason = "the type only describes the header")]
+    u64,
+);
 
 /// Authenticates requests and enforces the per-device request rate.
 pub(crate) struct Authorizer {
@@ -40,13 +75,13 @@ impl Authorizer {
     /// most `max_bytes` long. Returns the timestamp as the client sent it.
     pub(crate) fn check_headers<'a>(
         &self,
-        ctx: &'a RequestContext,
+        method: &Method,
+        request_headers: &'a HeaderMap,
         max_bytes: usize,
     ) -> Result<&'a str, Problem> {
-        let request_headers = &ctx.parts.headers;
         headers::check_accept(request_headers)?;
-        ctx.check_content_length(max_bytes)?;
-        if ctx.parts.method != Method::GET && ctx.has_body() {
+        check_content_length(request_headers, max_bytes)?;
+        if method != Method::GET && has_body(request_headers) {
             headers::check_content_type(request_headers)?;
         }
         headers::check_timestamp(
@@ -56,53 +91,121 @@ impl Authorizer {
         )
     }
 
-    /// Validates the headers and the API key, and counts the request against the device's rate
-    /// limit.
-    pub(crate) async fn authorize(&self, ctx: &mut RequestContext) -> Result<Principal, Problem> {
-        self.check_headers(ctx, ctx.max_body_bytes())?;
-        self.authenticate(ctx).await
-    }
-
-    /// Authorizes a request that has a body, and returns the caller and the body.
-    pub(crate) async fn authorize_body(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<(Principal, Bytes), Problem> {
-        self.authorize(ctx).await?;
-        self.read_body(ctx, ctx.max_body_bytes()).await
-    }
-
     /// Reads the body of an authorized request, then checks the API key again.
     ///
     /// The client decides how long the body takes, so the key may have been revoked since the
     /// headers arrived. Every route that requires an API key must read its body here.
     pub(crate) async fn read_body(
         &self,
-        ctx: &mut RequestContext,
+        body: RequestBody,
         max_bytes: usize,
     ) -> Result<(Principal, Bytes), Problem> {
-        let body = ctx.body(max_bytes).await?;
-        let principal =
-            self.relay.authenticate(&ctx.bearer_token()?, self.timeout.deadline()).await?;
-        Ok((principal, body))
+        let key = bearer_token(body.headers())?;
+        let body = body.bytes(max_bytes).await?;
+        Ok((self.relay.authenticate(&key, self.timeout.deadline()).await?, body))
     }
 
     /// Validates only the API key, and counts the request against the device's rate limit.
     pub(crate) async fn authenticate(
         &self,
-        ctx: &mut RequestContext,
+        headers: &HeaderMap,
+        client: &ClientContext,
     ) -> Result<Principal, Problem> {
         let principal =
-            self.relay.authenticate(&ctx.bearer_token()?, self.timeout.deadline()).await?;
+            self.relay.authenticate(&bearer_token(headers)?, self.timeout.deadline()).await?;
         let rate_limit = self.consume_rate_limit(&principal.device);
-        rate_limit.write_headers(&mut ctx.response_headers);
+        rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()?;
-        self.bandwidth.apply_throttle(ctx, &principal.device);
+        self.bandwidth.apply_throttle(client, &principal.device);
         Ok(principal)
     }
 
     /// Counts one request against the device's rate limit.
     pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
         self.request_limiter.acquire(device, self.relay.client_policy().into(), Instant::now())
+    }
+}
+
+/// The state of a route that uses the extractors below. Its handler extracts `State<Arc<T>>`.
+#[derive(Clone)]
+pub(crate) struct Protected<S>(Arc<Authorizer>, S);
+
+impl<T> Protected<Arc<T>> {
+    pub(crate) fn new(authorizer: &Arc<Authorizer>, service: &Arc<T>) -> Self {
+        Self(Arc::clone(authorizer), Arc::clone(service))
+    }
+}
+
+impl<T> FromRef<Protected<Self>> for Arc<T> {
+    fn from_ref(state: &Protected<Self>) -> Self {
+        Self::clone(&state.1)
+    }
+}
+
+/// Extractor for a caller with a valid API key. It does not check the MOSA request headers.
+pub(crate) struct Authenticated(pub(crate) Principal);
+
+impl<S: Sync> FromRequestParts<Protected<S>> for Authenticated {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &Protected<S>) -> Result<Self, Problem> {
+        state.0.authenticate(&parts.headers, ClientContext::of(&parts.extensions)).await.map(Self)
+    }
+}
+
+/// Extractor for a caller with valid request headers and a valid API key.
+pub(crate) struct Authorized(pub(crate) Principal);
+
+impl<S: Sync> FromRequestParts<Protected<S>> for Authorized {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &Protected<S>) -> Result<Self, Problem> {
+        let client = ClientContext::of(&parts.extensions);
+        state.0.check_headers(&parts.method, &parts.headers, client.max_body_bytes())?;
+        state.0.authenticate(&parts.headers, client).await.map(Self)
+    }
+}
+
+/// Extractor for an [`Authorized`] caller and the request body, which is read after the checks.
+pub(crate) struct AuthorizedBody(pub(crate) Principal, pub(crate) Bytes);
+
+impl<S: Sync> FromRequest<Protected<S>> for AuthorizedBody {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &Protected<S>) -> Result<Self, Problem> {
+        let (mut parts, body) = request.into_parts();
+        Authorized::from_request_parts(&mut parts, state).await?;
+        let body = RequestBody::from(Request::from_parts(parts, body));
+        let max_bytes = body.max_bytes();
+        let (principal, body) = state.0.read_body(body, max_bytes).await?;
+        Ok(Self(principal, body))
+    }
+}
+
+/// Extractor for the last path parameter, or `None` if there is none or it is not UTF-8.
+///
+/// Under `/invited/{invite}`, every route has one more parameter, so `Path<String>` does not fit.
+pub(crate) struct LastParam(pub(crate) Option<String>);
+
+impl<S: Send + Sync> FromRequestParts<S> for LastParam {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Infallible> {
+        let params = RawPathParams::from_request_parts(parts, state).await.ok();
+        Ok(Self(params.iter().flatten().last().map(|(_, value)| value.to_owned())))
+    }
+}
+
+impl LastParam {
+    /// Returns the parameter, and reports errors against the field `name`.
+    pub(crate) fn text(&self, name: &'static str) -> Result<&str, FieldError> {
+        let invalid = || field_error(name, "invalid", "must be percent-encoded UTF-8");
+        self.0.as_deref().ok_or_else(invalid)
+    }
+
+    /// Parses the parameter as a device id, and reports errors against the field `name`.
+    pub(crate) fn device_id(&self, name: &'static str) -> Result<DeviceId, Problem> {
+        let device = self.text(name).and_then(|text| fields::parse_device_id(name, text));
+        Ok(device.map_err(|error| vec![error])?)
     }
 }

@@ -4,34 +4,39 @@ use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder};
-use http::Method;
+use utoipa::{
+    OpenApi,
+    openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme},
+};
+use utoipa_axum::routes;
 
 use crate::{
-    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL,
-    admin::{devices::DeviceAdminService, import::ImportService},
+    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, admin,
     auth::{
-        challenge::{self, ChallengeService},
-        confusables,
-        invitations::{self, InvitationService},
-        recovery_codes::RecoveryService,
-        registration::RegistrationService,
-        registration_limit,
-        takeover_requests::{self, TakeoverService},
+        challenge, confusables, invitations, recovery_codes, registration, registration_limit,
+        takeover_requests,
     },
     config::{MosaConfig, MosaConfigError},
-    devices::{
-        api_keys::ApiKeyService,
-        contacts::ContactService,
-        links::{self, LinkService},
-        push::{self, PushService},
-    },
-    files::{self, DownloadService, UploadService},
-    messages::routes::MessageService,
-    metrics,
+    devices::{api_keys, contacts, links, push},
+    files::{self, download, upload},
+    messages, metrics,
+    request_checks::Protected,
     services::Services,
-    socket::{SseService, accept_json, accept_msgpack},
-    status::StatusService,
+    socket::{accept_json, accept_msgpack, sse},
+    status,
 };
+
+#[derive(OpenApi)]
+#[openapi(tags((
+    name = "MOSA",
+    description = "The gateway for the MOSA messenger. It also serves a WebSocket at /ws with the \
+        subprotocol mosa.v1.json.",
+)))]
+struct ClientApi;
+
+#[derive(OpenApi)]
+#[openapi(tags((name = "Devices", description = "MOSA devices and invitations.")))]
+struct AdminApi;
 
 /// The MOSA frontend, which registers its routes and entity handlers with the server.
 #[derive(Debug)]
@@ -74,177 +79,98 @@ impl Frontend for MosaFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(metrics::METRICS);
-        builder.add_openapi(include_str!("../openapi/devices.json"));
-        builder.add_openapi(include_str!("../openapi/messages.json"));
-        builder.add_openapi(include_str!("../openapi/schemas.json"));
         let services = Services::start(&self.0, context);
         let (sockets, websocket) = (&services.sockets, &self.0.socket.websocket);
 
         let mut clients = builder.routes(Port::Client);
-        // Register every route twice: at the root, and under `/invited/{invite}`. Invited users
-        // enter their whole invitation URL as the gateway address, so their requests have that
-        // prefix.
-        for base in ["", "/invited/{invite}"] {
-            let api_path = |path: &str| format!("{base}/api/v1{path}");
-            add_auth_routes(&mut clients, api_path, &services);
-            add_message_routes(&mut clients, api_path, &services);
-            add_device_routes(&mut clients, api_path, &services);
-            let path = format!("{base}/ws");
-            clients
-                .websocket(&path, JSON_SUBPROTOCOL, websocket.clone(), sockets, accept_json)
-                .websocket(&path, MSGPACK_SUBPROTOCOL, websocket.clone(), sockets, accept_msgpack);
-        }
+        // Invited users enter their whole invitation URL as the gateway address, so every route also
+        // exists under that prefix.
+        clients
+            .describe(client_api())
+            .alias("/invited/{invite}")
+            .websocket("/ws", JSON_SUBPROTOCOL, websocket.clone(), sockets, accept_json)
+            .websocket("/ws", MSGPACK_SUBPROTOCOL, websocket.clone(), sockets, accept_msgpack);
+        add_auth_routes(&mut clients, &services);
+        add_message_routes(&mut clients, &services);
+        add_device_routes(&mut clients, &services);
         add_admin_routes(&mut builder.routes(Port::Admin), &services);
     }
 }
 
+fn client_api() -> utoipa::openapi::OpenApi {
+    let key = HttpBuilder::new()
+        .scheme(HttpAuthScheme::Bearer)
+        .description(Some("The API key that registration returns."));
+    let mut api = ClientApi::openapi();
+    api.components
+        .get_or_insert_default()
+        .add_security_scheme("key", SecurityScheme::Http(key.build()));
+    api
+}
+
 /// Adds the status route and the routes under `/auth`.
-fn add_auth_routes(
-    routes: &mut Routes<'_>,
-    api_path: impl Fn(&str) -> String,
-    services: &Services,
-) {
-    let Services { status, registration, challenges, api_keys, recovery, .. } = services;
+fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
+    let keys = Protected::new(&services.authorizer, &services.api_keys);
+    let recovery = Protected::new(&services.authorizer, &services.recovery);
     routes
-        .get(&api_path("/gateway/status"), "status", status, StatusService::get_status)
-        .post(&api_path("/auth/register"), "register", registration, RegistrationService::register)
-        .get(&api_path("/auth/challenge"), "challenge", challenges, ChallengeService::get_challenge)
-        .post(&api_path("/auth/rotate"), "rotate", api_keys, ApiKeyService::rotate_key)
-        .post(&api_path("/auth/revoke"), "revoke", api_keys, ApiKeyService::revoke_keys)
-        .route(
-            Method::PUT,
-            &api_path("/auth/recovery"),
-            "recovery",
-            recovery,
-            RecoveryService::set_recovery_code,
-        );
+        .add("status", &services.status, routes!(status::get_status))
+        .add("register", &services.registration, routes!(registration::register))
+        .add("challenge", &services.challenges, routes!(challenge::get_challenge))
+        .add("rotate", &keys, routes!(api_keys::rotate_key))
+        .add("revoke", &keys, routes!(api_keys::revoke_key))
+        .add("recovery", &recovery, routes!(recovery_codes::set_recovery_code));
 }
 
 /// Adds the routes for messages and files.
-fn add_message_routes(
-    routes: &mut Routes<'_>,
-    api_path: impl Fn(&str) -> String,
-    services: &Services,
-) {
-    let Services { messages, sse, uploads, downloads, .. } = services;
+fn add_message_routes(routes: &mut Routes<'_>, services: &Services) {
+    let state = Protected::new(&services.authorizer, &services.messages);
+    let streams = Protected::new(&services.authorizer, &services.sse);
+    let downloads = Protected::new(&services.authorizer, &services.downloads);
     routes
-        .post(&api_path("/messages/send"), "send", messages, MessageService::send_message)
-        .get(
-            &api_path("/messages/receive/{user}"),
-            "receive",
-            messages,
-            MessageService::receive_messages,
-        )
-        .get(&api_path("/messages/stream"), "stream", sse, SseService::stream_messages)
-        .post(
-            &api_path("/messages/acknowledge"),
-            "acknowledge",
-            messages,
-            MessageService::acknowledge_messages,
-        )
-        .get(
-            &api_path("/messages/{message}/status"),
-            "message",
-            messages,
-            MessageService::get_message_status,
-        )
-        .route(
-            Method::DELETE,
-            &api_path("/messages/{message}"),
-            "message",
-            messages,
-            MessageService::cancel_message,
-        )
-        .post(&api_path("/files/send"), "file_send", uploads, UploadService::upload_file)
-        .post(&api_path("/files/chunk"), "file_chunk", uploads, UploadService::upload_chunk)
-        .get(&api_path("/files/{file}"), "file", downloads, DownloadService::download_file);
+        .add("send", &state, routes!(messages::routes::send_message))
+        .add("receive", &state, routes!(messages::routes::receive_messages))
+        .add("stream", &streams, routes!(sse::stream_messages))
+        .add("acknowledge", &state, routes!(messages::routes::acknowledge_messages))
+        .add("message", &state, routes!(messages::routes::get_message_status))
+        .add("message", &state, routes!(messages::routes::cancel_message))
+        .add("file_send", &services.uploads, routes!(upload::send_file))
+        .add("file_chunk", &services.uploads, routes!(upload::send_chunk))
+        .add("file", &downloads, routes!(download::fetch_file));
 }
 
 /// Adds the routes for contacts, push subscriptions and linked devices.
-fn add_device_routes(
-    routes: &mut Routes<'_>,
-    api_path: impl Fn(&str) -> String,
-    services: &Services,
-) {
-    let Services { contacts, push, links, .. } = services;
+fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
+    let contacts = Protected::new(&services.authorizer, &services.contacts);
+    let push = Protected::new(&services.authorizer, &services.push);
+    let links = Protected::new(&services.authorizer, &services.links);
     routes
-        .get(&api_path("/contacts/{device}"), "contacts", contacts, ContactService::get_contact)
-        .route(
-            Method::PUT,
-            &api_path("/contacts/{device}"),
+        .add(
             "contacts",
-            contacts,
-            ContactService::set_contact,
+            &contacts,
+            routes!(contacts::get_policy, contacts::set_policy, contacts::forget_policy),
         )
-        .route(
-            Method::DELETE,
-            &api_path("/contacts/{device}"),
+        .add(
             "contacts",
-            contacts,
-            ContactService::delete_contact,
+            &contacts,
+            routes!(contacts::get_contact, contacts::set_contact, contacts::forget_contact),
         )
-        .route(Method::GET, &api_path("/push"), "push", push, PushService::get_push_subscription)
-        .route(Method::PUT, &api_path("/push"), "push", push, PushService::set_push_subscription)
-        .route(
-            Method::DELETE,
-            &api_path("/push"),
-            "push",
-            push,
-            PushService::delete_push_subscription,
-        )
-        .post(&api_path("/devices/link"), "link", links, LinkService::link_device)
-        .get(&api_path("/devices/link"), "link", links, LinkService::list_links)
-        .route(
-            Method::DELETE,
-            &api_path("/devices/link/{device}"),
-            "link",
-            links,
-            LinkService::unlink_device,
-        );
+        .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push))
+        .add("link", &links, routes!(links::link_device, links::get_links))
+        .add("link", &links, routes!(links::unlink_device));
 }
 
 /// Adds the routes for operators.
 fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
-    let Services { invitations, device_admin, imports, takeovers, .. } = services;
+    let Services { invitations: invites, device_admin, imports, takeovers, .. } = services;
     routes
-        .get(
-            "/admin/v1/invitations",
-            "admin_invitations",
-            invitations,
-            InvitationService::list_invitations,
-        )
-        .post(
-            "/admin/v1/invitations",
-            "admin_invitations",
-            invitations,
-            InvitationService::create_invitation,
-        )
-        .route(
-            Method::DELETE,
-            "/admin/v1/invitations/{id}",
-            "admin_invitation",
-            invitations,
-            InvitationService::revoke_invitation,
-        )
-        .get("/admin/v1/devices", "admin_devices", device_admin, DeviceAdminService::list_devices)
-        .get(
-            "/admin/v1/devices/by-id/{device}",
-            "admin_device",
-            device_admin,
-            DeviceAdminService::get_device,
-        )
-        .post("/admin/v1/devices/ban", "admin_ban", device_admin, DeviceAdminService::ban_device)
-        .post("/admin/v1/devices/import", "admin_import", imports, ImportService::import_devices)
-        .get(
-            "/admin/v1/devices/waiting",
-            "admin_waiting",
-            takeovers,
-            TakeoverService::list_takeover_requests,
-        )
-        .post(
-            "/admin/v1/devices/release",
-            "admin_release",
-            takeovers,
-            TakeoverService::release_device,
-        );
+        .describe(AdminApi::openapi())
+        .add("admin_invitations", invites, routes!(invitations::routes::list_invitations))
+        .add("admin_invitations", invites, routes!(invitations::routes::create_invitation))
+        .add("admin_invitation", invites, routes!(invitations::routes::revoke_invitation))
+        .add("admin_devices", device_admin, routes!(admin::devices::list_devices))
+        .add("admin_device", device_admin, routes!(admin::devices::get_device))
+        .add("admin_ban", device_admin, routes!(admin::devices::ban_device))
+        .add("admin_import", imports, routes!(admin::import::import_devices))
+        .add("admin_waiting", takeovers, routes!(takeover_requests::routes::list_takeover_requests))
+        .add("admin_release", takeovers, routes!(takeover_requests::routes::approve_takeover));
 }

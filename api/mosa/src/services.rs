@@ -30,6 +30,7 @@ use crate::{
 
 /// The services that have routes. Only the route table uses this type.
 pub(crate) struct Services {
+    pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) status: Arc<StatusService>,
     pub(crate) challenges: Arc<ChallengeService>,
     pub(crate) registration: Arc<RegistrationService>,
@@ -62,11 +63,11 @@ impl Services {
             Arc::new(PublicUrlCache::new(config.public_url.clone(), config.websocket_url.clone()));
         let challenges = Arc::new(ChallengeService::new(cluster, config, &auth));
         let verifier = Arc::new(KeyVerifier::new(config, &challenges));
-        let recovery = Arc::new(RecoveryService::new(cluster, config, &auth, &verifier, &attempts));
+        let recovery = Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts));
         let takeovers = Arc::new(TakeoverService::new(cluster, config));
-        let contacts = Arc::new(ContactService::new(cluster, config, &auth));
-        let links = Arc::new(LinkService::new(cluster, config, &auth, &verifier, &attempts));
-        let push = Arc::new(PushService::new(cluster, config, &auth, &contacts));
+        let contacts = Arc::new(ContactService::new(cluster, config));
+        let links = Arc::new(LinkService::new(cluster, config, &verifier, &attempts));
+        let push = Arc::new(PushService::new(cluster, config, &contacts));
         let sent = Arc::new(SentFiles::new(cluster, config));
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
 
@@ -90,14 +91,14 @@ impl Services {
             .into(),
             invitations: InvitationService::new(cluster, config).into(),
             api_keys: ApiKeyService::new(cluster, config, &auth, &push).into(),
-            messages: MessageService::new(cluster, config, &auth, &urls, &sent, &builder, drain)
-                .into(),
+            messages: MessageService::new(cluster, config, &urls, &sent, &builder, drain).into(),
             uploads: UploadService::new(cluster, config, &auth, &contacts, store.clone()).into(),
-            downloads: DownloadService::new(cluster, config, &auth, &links, store).into(),
-            sse: SseService::new(cluster, config, &auth, &urls, drain).into(),
+            downloads: DownloadService::new(cluster, config, &links, store).into(),
+            sse: SseService::new(cluster, config, &urls, drain).into(),
             sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),
             device_admin: DeviceAdminService::new(cluster, config, &sent).into(),
             imports: ImportService::new(cluster, config).into(),
+            authorizer: auth,
             challenges,
             recovery,
             takeovers,

@@ -53,6 +53,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster-api",
             "heliograph-egress",
             "heliograph-mesh-wire",
+            "heliograph-mosa-wire",
             "heliograph-websocket",
         ],
     ),
@@ -90,11 +91,14 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "heliograph-client",
             "heliograph-cluster-api",
+            "heliograph-mosa-wire",
             "heliograph-push",
             "heliograph-server",
             "heliograph-websocket",
         ],
     ),
+    // This crate only defines the types that the MOSA frontend and the client share.
+    ("heliograph-mosa-wire", &["heliograph-cluster-api"]),
     (
         "heliograph-mosaic",
         &[

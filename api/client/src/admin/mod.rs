@@ -1,5 +1,6 @@
 //! Client for a node's admin API.
 
+mod devices;
 pub(crate) mod maintenance;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
@@ -15,15 +16,11 @@ use heliograph_cluster_api::{
     },
 };
 use http::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
 
-/// Time added to the normal request timeout when banning a device, because the server must delete
-/// the device's messages.
-const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time added to the normal request timeout when the request waits for a Raft leader to write a
 /// snapshot. The server's timeout for such a request is slightly shorter than the client's.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -50,146 +47,6 @@ impl std::fmt::Debug for NodeChangeOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NodeChangeOutcome").field("outcome", &self.outcome).finish_non_exhaustive()
     }
-}
-
-/// An invitation that an operator creates to let a limited number of devices register with the
-/// cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Invitation {
-    /// The id that identifies the invitation to operators. It is not secret, because a device
-    /// cannot register with it.
-    pub id: String,
-    /// Maximum number of devices that may use this invitation to register.
-    pub devices: u32,
-    /// Number of devices that have registered with the invitation.
-    pub registered: u32,
-    /// The time at which the invitation expires, in Unix seconds.
-    pub expires: u64,
-    /// A note from the operator that says who the invitation is for.
-    pub note: String,
-    /// The public URL at which invited devices reach the cluster, if the node's configuration sets
-    /// one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gateway: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct InviteResponse {
-    token: String,
-    #[serde(flatten)]
-    invitation: Invitation,
-}
-
-#[derive(Deserialize)]
-struct InvitationList {
-    invitations: Vec<Invitation>,
-}
-
-/// A request from a phone with a new key to get a device id that is already registered with another
-/// key. An operator must approve the request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakeoverRequest {
-    /// The code that the phone displays. The operator enters it to approve the transfer of the
-    /// device id.
-    pub code: String,
-    /// The device id that the phone wants to take over.
-    pub device: String,
-    /// The time at which the phone asked to take over the device id, in Unix seconds.
-    pub since: u64,
-}
-
-/// Information about a registered device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AdminDeviceInfo {
-    /// The device id. It is present only if the admin API request asked to include device ids.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub device: Option<String>,
-    /// A name for the device that always stays the same, but does not reveal the device id.
-    pub pseudonym: String,
-    /// The time at which the device registered, in Unix seconds.
-    pub registered: u64,
-    /// Number of API keys that the device has.
-    pub api_keys: u32,
-    /// `true` if the device has registered, but has never authenticated with an API key.
-    pub unused: bool,
-    /// Whether the device is banned.
-    pub banned: bool,
-    /// Whether the device has an open connection.
-    pub connected: bool,
-    /// Number of messages in the device's mailbox.
-    pub waiting_messages: u32,
-    /// Total size of the messages in the device's mailbox, in bytes.
-    pub waiting_bytes: u64,
-    /// Number of messages from this device that the cluster still stores for their recipients.
-    #[serde(default)]
-    pub stored_messages: u32,
-    /// Total size of the stored messages that the device has sent, in bytes.
-    #[serde(default)]
-    pub stored_bytes: u64,
-    /// Number of stored files that the device has uploaded.
-    #[serde(default)]
-    pub files: u64,
-    /// Total size of the device's stored files, in bytes.
-    #[serde(default)]
-    pub file_bytes: u64,
-    /// The quotas that an operator has set for this device in place of the cluster's defaults.
-    #[serde(default)]
-    pub quota: Quota,
-}
-
-/// One page of the list of registered devices, as returned by the admin API.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct DeviceList {
-    /// The registered devices on this page of the list.
-    pub devices: Vec<AdminDeviceInfo>,
-    /// The cursor with which to request the next page of devices, or `None` if this is the last
-    /// page.
-    pub next: Option<String>,
-}
-
-/// The numbers of messages and files that the cluster deleted when an operator banned their sender.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub struct BanOutcome {
-    /// Number of messages from the banned device that the cluster deleted.
-    #[serde(rename = "dropped")]
-    pub messages: u64,
-    /// Number of files from the banned device that the cluster deleted.
-    #[serde(rename = "dropped_files", default)]
-    pub files: u64,
-}
-
-/// The result of importing device ids and public keys that were exported from another server.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[non_exhaustive]
-pub struct ImportOutcome {
-    /// Number of devices that this import added to the cluster.
-    pub imported: u64,
-    /// Number of devices that the import skipped because they were already registered.
-    #[serde(rename = "known")]
-    pub existing: u64,
-    /// The devices that the cluster refused to import, each with the reason.
-    #[serde(rename = "refused")]
-    pub rejected: Vec<RejectedImport>,
-}
-
-/// A device that the cluster refused to import, with the reason.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[non_exhaustive]
-pub struct RejectedImport {
-    /// The position of the rejected device in the import request, starting at 0.
-    pub index: usize,
-    /// The error code that says why the device was not imported: `device_taken`, `device_banned` or
-    /// `validation_failed`.
-    pub code: String,
-    /// A human-readable explanation of why the device was not imported.
-    pub detail: String,
-}
-
-#[derive(Deserialize)]
-struct TakeoverRequestList {
-    #[serde(rename = "waiting")]
-    takeover_requests: Vec<TakeoverRequest>,
 }
 
 /// An operator's request to add, replace or remove a node, or to take it out of service or return
@@ -390,103 +247,6 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Creates an invitation that lets up to `devices` devices register until `ttl` has passed.
-    /// Returns the invitation's secret token, which cannot be fetched again later.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. A retry after
-    /// [`ClientError::ConnectionLost`] may create a second invitation.
-    pub async fn create_invitation(
-        &self,
-        devices: u32,
-        ttl: Duration,
-        note: &str,
-    ) -> Result<(String, Invitation), ClientError> {
-        let body = json!({ "devices": devices, "seconds": ttl.as_secs(), "note": note });
-        let (method, path) = (Method::POST, "/admin/v1/invitations");
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?;
-        parse::<InviteResponse>(&response).map(|response| (response.token, response.invitation))
-    }
-
-    /// Lists the invitations that let devices register with the cluster.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn invitations(&self) -> Result<Vec<Invitation>, ClientError> {
-        let path = "/admin/v1/invitations";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<InvitationList>(&response).map(|response| response.invitations)
-    }
-
-    /// Revokes an invitation. Devices that already used it stay registered.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if the invitation does not exist.
-    pub async fn revoke_invitation(&self, id: &str) -> Result<(), ClientError> {
-        let path = format!("/admin/v1/invitations/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
-        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
-    }
-
-    /// Transfers the id `device` to the phone that asked for this id and now displays `code`. The
-    /// id is currently registered with another key.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if no request has this code, or `conflict` if the request is for another id.
-    pub async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ClientError> {
-        let path = "/admin/v1/devices/release";
-        let body = json!({ "code": code, "device": device });
-        self.client
-            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
-            .await
-            .map(drop)
-    }
-
-    /// Lists one page of registered devices, starting at the cursor `after`. Each device is
-    /// identified by a pseudonym. The real device ids are included only if `include_ids` is set.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn devices(
-        &self,
-        include_ids: bool,
-        after: Option<&str>,
-    ) -> Result<DeviceList, ClientError> {
-        let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
-        let path = format!("/admin/v1/devices?names={include_ids}{after}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
-    }
-
-    /// Returns information about a device.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `not_found` if the device is not registered.
-    pub async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ClientError> {
-        let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/devices/by-id/{id}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
-    }
-
-    /// Bans or unbans a device. Returns how many of its messages and files were deleted.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn set_banned(
-        &self,
-        device: &str,
-        is_banned: bool,
-    ) -> Result<BanOutcome, ClientError> {
-        let body = json!({ "device": device, "banned": is_banned });
-        let (method, path) = (Method::POST, "/admin/v1/devices/ban");
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
-        parse(&response)
-    }
-
     /// Overrides the default quotas for one device.
     ///
     /// # Errors
@@ -498,34 +258,6 @@ impl AdminClient {
             .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
             .await
             .map(drop)
-    }
-
-    /// Imports devices from another server. Each device is a pair of its id and its public key
-    /// (Base64, hex or PEM). One request can hold at most 200 devices and 12 KiB.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn import_devices(
-        &self,
-        devices: &[(String, String)],
-    ) -> Result<ImportOutcome, ClientError> {
-        let device = |(id, key): &(String, String)| json!({ "device": id, "public_key": key });
-        let body = json!({ "devices": devices.iter().map(device).collect::<Vec<_>>() });
-        let (method, path) = (Method::POST, "/admin/v1/devices/import");
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
-        parse(&response)
-    }
-
-    /// Lists pending requests to take over a device id.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ClientError> {
-        let path = "/admin/v1/devices/waiting";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<TakeoverRequestList>(&response).map(|response| response.takeover_requests)
     }
 
     /// Starts distributing replicas and Raft leaders evenly over the nodes. The cluster status

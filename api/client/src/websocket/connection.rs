@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_cluster_api::model::{DeviceId, Priority};
+use heliograph_mosa_wire::{
+    JSON_SUBPROTOCOL,
+    frames::{ControlFrame, Resume},
+};
 use heliograph_websocket::{
     accept_key,
     codec::{self, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},
@@ -14,7 +17,6 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, split},
     sync::{Notify, mpsc, oneshot},
@@ -24,11 +26,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ApiError, AuthMethod, Client, ClientError, ClientEvent, ReceivedMessage, SendReceipt,
-    rest::request_error, types::priority, websocket::shared::Shared,
+    rest::request_error, websocket::shared::Shared,
 };
 
-/// The WebSocket subprotocol name of MOSA.
-const SUBPROTOCOL: &str = "mosa.v1.json";
 /// Maximum size of a received frame or body. A 1 MiB message encodes to 1.34 MiB, and a response
 /// holds up to 2 MiB of messages.
 const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
@@ -56,18 +56,10 @@ pub(crate) struct Connection {
     pub(crate) auth_responder: Option<AuthResponder>,
 }
 
-/// The information that a node sends before it shuts down, so that the client can continue its
-/// session elsewhere: the URL of another node, and a single-use credential (ticket) for that node.
-#[derive(Debug, Deserialize)]
-pub(crate) struct ResumeHint {
-    pub(crate) url: String,
-    pub(crate) ticket: String,
-}
-
 /// Describes how a WebSocket connection ended, so that the client can decide whether to reconnect.
 pub(crate) struct ConnectionOutcome {
     pub(crate) code: Option<u16>,
-    pub(crate) hint: Option<ResumeHint>,
+    pub(crate) hint: Option<Resume>,
     /// Whether the server accepted the client's credentials before the WebSocket closed.
     pub(crate) was_authenticated: bool,
     /// Whether the application closed the WebSocket by dropping its last `MessageSender`.
@@ -82,7 +74,7 @@ pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<Stream, ClientErr
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_KEY, &key)
-        .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, JSON_SUBPROTOCOL)
         .body(Full::<Bytes>::default())
         .map_err(|_| ClientError::InvalidResponse)?;
     let response = client.upgrade_http.request(request).await.map_err(request_error)?;
@@ -201,16 +193,19 @@ struct Reader<'a> {
 struct AuthState {
     auth_responder: Option<AuthResponder>,
     is_authenticated: bool,
-    hint: Option<ResumeHint>,
+    hint: Option<Resume>,
 }
 
+/// The field that determines how the client handles a frame.
 #[derive(Deserialize)]
-struct SkippedFrame {
-    #[serde(deserialize_with = "priority")]
-    priority: Priority,
-    from: u64,
-    to: u64,
-    reason: String,
+struct FrameHead {
+    r#type: String,
+}
+
+/// The field of an `error` frame that identifies the rejected message.
+#[derive(Deserialize)]
+struct RejectedMessage {
+    message_id: String,
 }
 
 impl Reader<'_> {
@@ -266,38 +261,44 @@ impl Reader<'_> {
 }
 
 fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<ClientEvent> {
-    let frame: Value = serde_json::from_str(text).ok()?;
-    let complete = |result: Result<SendReceipt, ClientError>| {
-        let id = frame["message_id"].as_str().unwrap_or_default();
-        let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
-        match pending {
-            // Pass the result to the caller of `send`. Ignore a failure, because that caller may
-            // have timed out and stopped waiting.
-            Some(pending) => pending.responder.send(result).map_or((), drop),
-            None => return Some(result),
-        }
-        None
-    };
-    match frame["type"].as_str()? {
+    let rejection = || ApiError::parse(0, text.as_bytes(), None);
+    match serde_json::from_str::<FrameHead>(text).ok()?.r#type.as_str() {
         "message" | "file" | "receipt" => {
-            let message = ReceivedMessage::deserialize(&frame).ok()?;
+            let message: ReceivedMessage = serde_json::from_str(text).ok()?;
             shared.resume_state.lock().insert(&message).then_some(ClientEvent::Message(message))
         }
-        "accepted" => {
-            complete(SendReceipt::deserialize(&frame).map_err(|_| ClientError::InvalidResponse));
-            None
+        "audio_stream" | "video_signal" => {
+            serde_json::from_str(text).ok().map(ClientEvent::Ephemeral)
         }
         "error" => {
-            match complete(Err(ClientError::Rejected(ApiError::parse(0, text.as_bytes(), None)))) {
-                Some(Err(ClientError::Rejected(rejection))) => {
-                    Some(ClientEvent::Rejected(rejection))
-                }
-                _ => None,
-            }
+            let rejected = serde_json::from_str::<RejectedMessage>(text);
+            let error = Err(ClientError::Rejected(rejection()));
+            let is_awaited =
+                rejected.is_ok_and(|frame| complete_send(shared, &frame.message_id, error));
+            (!is_awaited).then(|| ClientEvent::Rejected(rejection()))
         }
-        "auth_success" => {
-            let auth_method =
-                if frame["resumed"] == true { AuthMethod::Ticket } else { AuthMethod::ApiKey };
+        "auth_error" => {
+            // Ignore a failure, because the caller of `connect` may have timed out.
+            let _ = auth.auth_responder.take()?.send(Err(ClientError::Rejected(rejection())));
+            None
+        }
+        // Ignore frames of an unknown type, so that this client keeps working with newer servers.
+        _ => handle_control_frame(serde_json::from_str(text).ok()?, shared, auth),
+    }
+}
+
+fn handle_control_frame(
+    frame: ControlFrame,
+    shared: &Shared,
+    auth: &mut AuthState,
+) -> Option<ClientEvent> {
+    match frame {
+        ControlFrame::Accepted { message_id, receipt, .. } => {
+            complete_send(shared, message_id.as_str(), Ok(receipt));
+            None
+        }
+        ControlFrame::AuthSuccess { resumed, .. } => {
+            let auth_method = if resumed { AuthMethod::Ticket } else { AuthMethod::ApiKey };
             auth.is_authenticated = true;
             match auth.auth_responder.take() {
                 // Report success to the caller of `connect`. Ignore a failure, because that caller
@@ -306,28 +307,23 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
                 None => Some(ClientEvent::Resumed(auth_method)),
             }
         }
-        "auth_error" => {
-            let rejection = ApiError::parse(0, text.as_bytes(), None);
-            auth.auth_responder
-                .take()
-                .map(|responder| responder.send(Err(ClientError::Rejected(rejection))));
+        ControlFrame::Resume(hint) => {
+            auth.hint = Some(hint);
             None
         }
-        "resume" => {
-            auth.hint = ResumeHint::deserialize(&frame).ok();
-            None
-        }
-        "skipped" => {
-            let SkippedFrame { priority, from, to, reason } =
-                SkippedFrame::deserialize(&frame).ok()?;
+        ControlFrame::Skipped { priority, from, to, reason, .. } => {
             Some(ClientEvent::Skipped { priority, from, to, reason })
         }
-        "unavailable" => {
-            DeviceId::new(frame["recipient_id"].as_str()?).ok().map(ClientEvent::Unavailable)
+        ControlFrame::Unavailable { recipient_id, .. } => {
+            Some(ClientEvent::Unavailable(recipient_id))
         }
-        "audio_stream" | "video_signal" => Some(ClientEvent::Ephemeral(frame)),
-        // Ignore WebSocket frames of an unknown type, so that this client keeps working with newer
-        // servers.
-        _ => None,
+        ControlFrame::Attached { .. } => None,
     }
+}
+
+/// Passes `result` to the `send` call for a message. Returns `false` if there is no such call.
+fn complete_send(shared: &Shared, id: &str, result: Result<SendReceipt, ClientError>) -> bool {
+    let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
+    // Ignore a failure, because the caller may have timed out and stopped waiting.
+    pending.map(|pending| pending.responder.send(result)).is_some()
 }

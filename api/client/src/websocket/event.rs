@@ -3,7 +3,7 @@
 use heliograph_cluster_api::model::{DeviceId, Priority};
 use serde_json::Value;
 
-use crate::{error::ApiError, types::ReceivedMessage};
+use crate::{ReceivedMessage, error::ApiError};
 
 /// A message or notification that the client receives over a WebSocket, or a change in the
 /// connection's state.

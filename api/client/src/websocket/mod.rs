@@ -13,7 +13,8 @@ use std::{
 };
 
 use heliograph_cluster_api::{AckItem, model::DeviceId};
-use serde_json::{Map, Value, json};
+use heliograph_mosa_wire::frames::{ClientFrame, Credential};
+use serde_json::{Map, Value};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -21,7 +22,6 @@ use tokio::{
 
 use crate::{
     AckMode, AuthMethod, Client, ClientError, ClientEvent, OutgoingMessage, SendReceipt,
-    types::{ack_frame, auth_frame},
     websocket::{
         connection::Connection,
         reconnect::Reconnector,
@@ -76,9 +76,7 @@ impl MessageSender {
     pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
         let (responder, response) = oneshot::channel();
         let id = message.message_id.as_str().to_owned();
-        let mut frame = message.to_json();
-        frame["type"] = Value::from("message");
-        let frame = frame.to_string().into_bytes();
+        let frame = ClientFrame::Message(message).to_json();
         let seq = self.shared.next_seq.fetch_add(1, Ordering::Relaxed);
         let pending = PendingSend { seq, frame: frame.clone(), responder };
         self.shared
@@ -117,7 +115,7 @@ impl MessageSender {
         };
         fields.insert("type".to_owned(), Value::from(kind));
         fields.insert("recipient_id".to_owned(), Value::from(recipient.as_str()));
-        self.write(&Value::Object(fields)).await
+        self.write(Value::Object(fields).to_string().into_bytes()).await
     }
 
     /// Tells the server that the given messages were received. After the first call, the server no
@@ -127,11 +125,10 @@ impl MessageSender {
     /// Returns [`ClientError::ConnectionLost`] if the connection is closed.
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<(), ClientError> {
         self.shared.resume_state.lock().mark_acknowledged(items);
-        self.write(&ack_frame(items)).await
+        self.write(ClientFrame::Ack(items.into()).to_json()).await
     }
 
-    async fn write(&self, frame: &Value) -> Result<(), ClientError> {
-        let frame = frame.to_string().into_bytes();
+    async fn write(&self, frame: Vec<u8>) -> Result<(), ClientError> {
         self.commands.send(frame).await.map_err(|_| ClientError::ConnectionLost)
     }
 }
@@ -171,7 +168,8 @@ async fn connect(
     ack_mode: AckMode,
 ) -> Result<(MessageSender, EventStream), ClientError> {
     let key = client.key.as_ref().ok_or(ClientError::MissingApiKey)?;
-    let auth = auth_frame(json!({ "token": key.expose() }), ack_mode);
+    let (credential, ack) = (Credential::Token(key.expose()), ack_mode.requested_policy());
+    let auth = ClientFrame::Auth { credential, ack, received: Vec::new() }.to_json();
     let stream = connection::dial(client, &client.endpoint.join("/ws")).await?;
     let shared = Arc::new(Shared::default());
     *shared.pending.lock() = Some(HashMap::new());

@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use heliograph_mosa_wire::frames::{ClientFrame, Credential, Resume};
 use heliograph_websocket::codec::CloseCode;
 use http::{Uri, uri::Scheme};
-use serde_json::{Value, json};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout_at},
@@ -13,9 +13,8 @@ use tokio::{
 
 use crate::{
     AckMode, AuthMethod, Client, ClientEvent,
-    types::{ack_frame, auth_frame},
     websocket::{
-        connection::{self, Connection, ConnectionOutcome, ResumeHint, Stream},
+        connection::{self, Connection, ConnectionOutcome, Stream},
         shared::Shared,
     },
 };
@@ -95,7 +94,7 @@ impl Reconnector {
             return Some(self.build_connection(
                 dialed,
                 AuthMethod::Ticket,
-                json!({ "ticket": hint.ticket }),
+                Credential::Ticket(&hint.ticket),
             ));
         }
         // Reconnect with the API key. The key is secret, so send it only to the URL that the
@@ -110,7 +109,7 @@ impl Reconnector {
                 return Some(self.build_connection(
                     dialed,
                     AuthMethod::ApiKey,
-                    json!({ "token": key.expose() }),
+                    Credential::Token(key.expose()),
                 ));
             }
         }
@@ -134,15 +133,15 @@ impl Reconnector {
         &self,
         stream: Stream,
         auth_method: AuthMethod,
-        mut auth: Value,
+        credential: Credential<'_>,
     ) -> Connection {
         let resume_state = self.shared.resume_state.lock();
-        auth["received"] = Value::Array(resume_state.received_positions());
-        let mut initial_frames = vec![auth_frame(auth, self.ack_mode)];
+        let (ack, received) = (self.ack_mode.requested_policy(), resume_state.received_positions());
+        let mut initial_frames = vec![ClientFrame::Auth { credential, ack, received }.to_json()];
         let items = resume_state.acks_to_resend();
         drop(resume_state);
         if !items.is_empty() {
-            initial_frames.push(ack_frame(&items).to_string().into_bytes());
+            initial_frames.push(ClientFrame::Ack(items[..].into()).to_json());
         }
         if let Some(pending) = self.shared.pending.lock().as_ref() {
             let mut messages: Vec<_> = pending.values().collect();
@@ -156,14 +155,14 @@ impl Reconnector {
 /// The state of the attempts to reconnect a WebSocket. The attempts stop when the client's request
 /// timeout has passed.
 struct RetryState {
-    hint: Option<ResumeHint>,
+    hint: Option<Resume>,
     deadline: Instant,
     next_delay: Duration,
     backoff: ExponentialBackoff,
 }
 
 impl RetryState {
-    fn new(hint: Option<ResumeHint>, timeout: Duration) -> Self {
+    fn new(hint: Option<Resume>, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         Self { hint, deadline, next_delay: Duration::ZERO, backoff: BACKOFF.build() }
     }

@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
     AckItem,
     model::{MessageId, Priority},
 };
-use serde_json::{Value, json};
+use heliograph_mosa_wire::messages::MailboxPosition;
 
 use crate::ReceivedMessage;
 
@@ -75,11 +75,8 @@ impl ResumeState {
     /// Returns the priority and sequence number of each recently received message. After a
     /// reconnect, the client sends them in its `auth` frame, so that the gateway does not deliver
     /// those messages again.
-    pub(crate) fn received_positions(&self) -> Vec<Value> {
-        self.received
-            .keys()
-            .map(|(priority, seq)| json!({ "priority": priority.name(), "seq": seq }))
-            .collect()
+    pub(crate) fn received_positions(&self) -> Vec<MailboxPosition> {
+        self.received.keys().map(|&(priority, seq)| MailboxPosition { priority, seq }).collect()
     }
 
     /// Returns an acknowledgment for each remembered message that the application has acknowledged.
@@ -92,6 +89,8 @@ impl ResumeState {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn message(seq: u64, id: &str) -> ReceivedMessage {

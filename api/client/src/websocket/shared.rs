@@ -6,7 +6,7 @@ use std::{collections::HashMap, sync::atomic::AtomicU64};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::{error::ClientError, types::SendReceipt, websocket::resume_state::ResumeState};
+use crate::{SendReceipt, error::ClientError, websocket::resume_state::ResumeState};
 
 /// A message that the client is sending and that the server has not accepted yet. Its WebSocket
 /// frame is kept, so that the client can resend it after a reconnect.

@@ -2,22 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use heliograph_mosa_wire::admin::{AdminDeviceInfo, BanOutcome, BanRequest, DeviceList};
+use heliograph_server::{Json, Problem};
 use tokio::time::Instant;
 
 use crate::{
     codes,
     config::MosaConfig,
     files::SentFiles,
+    request_checks::LastParam,
     timeout::RequestTimeout,
-    wire::fields::{self, field_error},
+    wire::fields::{field_error, parse_admin_device},
 };
 
 /// Timeout for a ban, including the deletion of the messages and files that the device has sent.
@@ -25,13 +25,6 @@ const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of concurrent file usage lookups when listing devices.
 const USAGE_LOOKUP_CONCURRENCY: usize = 16;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BanRequest {
-    device: DeviceId,
-    banned: bool,
-}
 
 /// Lists, inspects and bans devices.
 pub(crate) struct DeviceAdminService {
@@ -49,47 +42,6 @@ impl DeviceAdminService {
         }
     }
 
-    /// Lists devices by pseudonym. The `names` query parameter adds their ids, and `after` takes
-    /// the `next` cursor of the previous page.
-    pub(crate) async fn list_devices(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let query = ctx.parts.uri.query().unwrap_or("");
-        let (mut cursor, mut include_ids) = (DeviceCursor::default(), false);
-        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            match name.as_ref() {
-                "names" => include_ids = value != "false",
-                "after" => {
-                    let invalid = || {
-                        vec![field_error(
-                            "after",
-                            "invalid",
-                            "must be the `next` cursor from a previous response",
-                        )]
-                    };
-                    hex::decode_to_slice(value.as_bytes(), &mut cursor.0).map_err(|_| invalid())?;
-                }
-                _ => {}
-            }
-        }
-        let page = self.relay.list_devices(cursor, self.timeout.deadline()).await?;
-        let devices = self.describe_devices(&page.devices, include_ids).await?;
-        let next = page.next.map(|next| hex::encode(next.0));
-        Ok(json_response(StatusCode::OK, &json!({ "devices": devices, "next": next })))
-    }
-
-    /// Returns the details and storage usage of one device.
-    pub(crate) async fn get_device(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = ctx.path_param("device").unwrap_or_default();
-        let device = fields::parse_device_id("device", device).map_err(|error| vec![error])?;
-        let info = self.require_device(&device).await?;
-        Ok(json_response(StatusCode::OK, &self.describe_devices(&[info], true).await?[0]))
-    }
-
     async fn require_device(&self, device: &DeviceId) -> Result<DeviceInfo, Problem> {
         let not_found = || {
             let detail = "No device with this id is registered. Run `heliograph devices list --show-ids` to \
@@ -99,36 +51,19 @@ impl DeviceAdminService {
         self.relay.device(device, self.timeout.deadline()).await?.ok_or_else(not_found)
     }
 
-    /// Bans or unbans a device.
-    pub(crate) async fn ban_device(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let usage_hint = "Send {\"device\": \"…\", \"banned\": true} to ban a device, or set `banned` to \
-             false to unban it.";
-        let BanRequest { device, banned } = ctx.json(usage_hint).await?;
-        self.require_device(&device).await?;
-        let deadline = Instant::now() + BAN_TIMEOUT;
-        let dropped = self.relay.set_banned(&device, banned, deadline).await?;
-        let files = self.sent_files.ban_files(&device, banned, deadline).await?;
-        tracing::info!(banned, dropped, files, "device ban status updated");
-        let response = json!({ "outcome": "done", "dropped": dropped, "dropped_files": files });
-        Ok(json_response(StatusCode::OK, &response))
-    }
-
     async fn describe_devices(
         &self,
         infos: &[DeviceInfo],
         include_ids: bool,
-    ) -> Result<Vec<Value>, Problem> {
+    ) -> Result<Vec<AdminDeviceInfo>, Problem> {
         let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
         let usage = self.relay.sender_usage(&devices, self.timeout.deadline()).await?;
-        let json = infos
+        let lookups = infos
             .iter()
             .zip(usage)
             .map(|(info, usage)| self.describe_device(info, usage, include_ids));
-        let json: Vec<_> = json.collect();
-        stream::iter(json).buffered(USAGE_LOOKUP_CONCURRENCY).try_collect().await
+        let lookups: Vec<_> = lookups.collect();
+        stream::iter(lookups).buffered(USAGE_LOOKUP_CONCURRENCY).try_collect().await
     }
 
     async fn describe_device(
@@ -136,34 +71,103 @@ impl DeviceAdminService {
         info: &DeviceInfo,
         usage: SenderUsage,
         include_id: bool,
-    ) -> Result<Value, Problem> {
-        let mut json = device_summary(info, include_id);
+    ) -> Result<AdminDeviceInfo, Problem> {
         let (files, file_bytes) = self.sent_files.file_usage(&info.device).await?;
-        json["stored_messages"] = usage.messages.into();
-        json["stored_bytes"] = usage.bytes.into();
-        json["files"] = files.into();
-        json["file_bytes"] = file_bytes.into();
-        let quota = self.relay.quota(&info.device);
-        if !quota.is_empty() {
-            json["quota"] = json!(quota);
-        }
-        Ok(json)
+        Ok(AdminDeviceInfo {
+            device: include_id.then(|| info.device.as_str().to_owned()),
+            pseudonym: info.pseudonym.clone(),
+            registered: info.registered_ms / 1000,
+            api_keys: info.api_keys,
+            unused: info.is_unused,
+            banned: info.is_banned,
+            connected: info.is_connected,
+            waiting_messages: info.messages,
+            waiting_bytes: info.bytes,
+            stored_messages: usage.messages,
+            stored_bytes: usage.bytes,
+            files,
+            file_bytes,
+            quota: self.relay.quota(&info.device),
+        })
     }
 }
 
-fn device_summary(info: &DeviceInfo, include_id: bool) -> Value {
-    let mut json = json!({
-        "pseudonym": info.pseudonym,
-        "registered": info.registered_ms / 1000,
-        "api_keys": info.api_keys,
-        "unused": info.is_unused,
-        "banned": info.is_banned,
-        "connected": info.is_connected,
-        "waiting_messages": info.messages,
-        "waiting_bytes": info.bytes,
-    });
-    if include_id {
-        json["device"] = info.device.as_str().into();
+/// List registered devices by pseudonym.
+#[utoipa::path(
+    get, path = "/admin/v1/devices", tag = "Devices",
+    params(
+        ("names" = Option<bool>, Query, description = "Whether to include the device ids"),
+        ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
+    ),
+    responses(
+        (status = 200, body = DeviceList, description = "One page of devices"),
+        codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn list_devices(
+    State(service): State<Arc<DeviceAdminService>>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<DeviceList>, Problem> {
+    let query = query.unwrap_or_default();
+    let (mut cursor, mut include_ids) = (DeviceCursor::default(), false);
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        match name.as_ref() {
+            "names" => include_ids = value != "false",
+            "after" => {
+                let invalid = || {
+                    vec![field_error(
+                        "after",
+                        "invalid",
+                        "must be the `next` cursor from a previous response",
+                    )]
+                };
+                hex::decode_to_slice(value.as_bytes(), &mut cursor.0).map_err(|_| invalid())?;
+            }
+            _ => {}
+        }
     }
-    json
+    let page = service.relay.list_devices(cursor, service.timeout.deadline()).await?;
+    let devices = service.describe_devices(&page.devices, include_ids).await?;
+    let next = page.next.map(|next| hex::encode(next.0));
+    Ok(Json(DeviceList { devices, next }))
+}
+
+/// Get the state and storage usage of one device.
+#[utoipa::path(
+    get, path = "/admin/v1/devices/by-id/{device}", tag = "Devices",
+    params(("device" = DeviceId, Path, description = "The id of the device")),
+    responses(
+        (status = 200, body = AdminDeviceInfo, description = "The device"),
+        codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn get_device(
+    State(service): State<Arc<DeviceAdminService>>,
+    device: LastParam,
+) -> Result<Json<AdminDeviceInfo>, Problem> {
+    let info = service.require_device(&device.device_id("device")?).await?;
+    Ok(Json(service.describe_devices(&[info], true).await?.remove(0)))
+}
+
+/// Ban or unban a device.
+///
+/// A ban revokes the API keys of the device, and deletes the messages and files that it has sent.
+#[utoipa::path(
+    post, path = "/admin/v1/devices/ban", tag = "Devices",
+    responses(
+        (status = 200, body = BanOutcome, description = "The change is in effect"),
+        codes::BAD_JSON, codes::NOT_FOUND, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn ban_device(
+    State(service): State<Arc<DeviceAdminService>>,
+    Json(request): Json<BanRequest>,
+) -> Result<Json<BanOutcome>, Problem> {
+    let (device, banned) = (parse_admin_device(&request.device)?, request.banned);
+    service.require_device(&device).await?;
+    let deadline = Instant::now() + BAN_TIMEOUT;
+    let dropped = service.relay.set_banned(&device, banned, deadline).await?;
+    let files = service.sent_files.ban_files(&device, banned, deadline).await?;
+    tracing::info!(banned, dropped, files, "device ban status updated");
+    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files: files as u64 }))
 }

@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{Auth, Cluster, RelayError, model::DeviceId};
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use heliograph_mosa_wire::admin::{ImportOutcome, ImportRequest, ImportedDevice, RejectedImport};
+use heliograph_server::{Json, Problem};
 
 use crate::{
     auth::{
         confusables::{ConfusableCheck, ConfusableIds},
         public_key::{self, PublicKey},
     },
+    codes,
     config::MosaConfig,
     timeout::RequestTimeout,
     wire::fields::{self, field_error},
@@ -27,22 +27,8 @@ const MAX_IMPORT_DEVICES: usize = 200;
 /// Maximum number of devices that are imported concurrently.
 const IMPORT_CONCURRENCY: usize = 16;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ImportRequest {
-    devices: Vec<ImportEntry>,
-}
-
-/// A device to import from a previous gateway.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ImportEntry {
-    device: String,
-    public_key: String,
-}
-
 /// Result of importing one device.
-enum ImportOutcome {
+enum DeviceOutcome {
     /// The device was imported: its id is now reserved for its public key.
     Imported,
     /// The id was already reserved for this key.
@@ -68,44 +54,9 @@ impl ImportService {
         }
     }
 
-    /// Reserves device ids for their public keys. The call is idempotent.
-    pub(crate) async fn import_devices(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let usage_hint = "Send {\"devices\": [{\"device\": \"…\", \"public_key\": \"…\"}]}.";
-        let ImportRequest { devices } = ctx.json(usage_hint).await?;
-        if devices.len() > MAX_IMPORT_DEVICES {
-            let detail = format!("must contain at most {MAX_IMPORT_DEVICES} devices per request");
-            return Err(vec![field_error("devices", "too_many", detail)].into());
-        }
-        let import_one = |(index, entry): (usize, ImportEntry)| async move {
-            let outcome = self.import_device(&entry).await;
-            (index, outcome)
-        };
-        let mut outcome = stream::iter(devices.into_iter().enumerate())
-            .map(import_one)
-            .buffered(IMPORT_CONCURRENCY);
-        let (mut imported, mut existing, mut rejected) = (0, 0, Vec::<Value>::new());
-        while let Some((index, outcome)) = outcome.next().await {
-            match outcome? {
-                ImportOutcome::Imported => imported += 1,
-                ImportOutcome::AlreadyImported => existing += 1,
-                ImportOutcome::Rejected(code, detail) => {
-                    rejected.push(json!({ "index": index, "code": code, "detail": detail }));
-                }
-            }
-        }
-        tracing::info!(imported, existing, refused = rejected.len(), "device ids imported");
-        let response = json!({
-            "outcome": "done", "imported": imported, "known": existing, "refused": rejected,
-        });
-        Ok(json_response(StatusCode::OK, &response))
-    }
-
-    async fn import_device(&self, entry: &ImportEntry) -> Result<ImportOutcome, Problem> {
+    async fn import_device(&self, entry: &ImportedDevice) -> Result<DeviceOutcome, Problem> {
         let invalid = |subject: &str, detail: &str| {
-            Ok(ImportOutcome::Rejected("validation_failed", format!("{subject} {detail}")))
+            Ok(DeviceOutcome::Rejected("validation_failed", format!("{subject} {detail}")))
         };
         let device: DeviceId = match fields::parse_device_id("device", &entry.device) {
             Ok(device) => device,
@@ -116,23 +67,62 @@ impl ImportService {
         };
         let deadline = self.timeout.deadline();
         match self.relay.reserve_device(&device, public_key.id(), deadline).await {
-            Ok(false) => Ok(ImportOutcome::AlreadyImported),
+            Ok(false) => Ok(DeviceOutcome::AlreadyImported),
             Ok(true) => {
                 // Look-alike ids are not rejected on import, because they already existed on the
                 // previous gateway.
                 self.confusables
                     .reserve_skeletons(&device, ConfusableCheck::default(), deadline)
                     .await?;
-                Ok(ImportOutcome::Imported)
+                Ok(DeviceOutcome::Imported)
             }
-            Err(RelayError::DeviceTaken) => Ok(ImportOutcome::Rejected(
+            Err(RelayError::DeviceTaken) => Ok(DeviceOutcome::Rejected(
                 "device_taken",
                 "the id is registered to a different key".to_owned(),
             )),
             Err(RelayError::Banned) => {
-                Ok(ImportOutcome::Rejected("device_banned", "the device is banned".to_owned()))
+                Ok(DeviceOutcome::Rejected("device_banned", "the device is banned".to_owned()))
             }
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Import the device ids and public keys of a previous gateway.
+///
+/// Each id is reserved for the owner of its key. The request is safe to retry.
+#[utoipa::path(
+    post, path = "/admin/v1/devices/import", tag = "Devices",
+    responses(
+        (status = 200, body = ImportOutcome, description = "The outcome for each device"),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn import_devices(
+    State(service): State<Arc<ImportService>>,
+    Json(request): Json<ImportRequest>,
+) -> Result<Json<ImportOutcome>, Problem> {
+    let (service, devices) = (&*service, request.devices);
+    if devices.len() > MAX_IMPORT_DEVICES {
+        let detail = format!("must contain at most {MAX_IMPORT_DEVICES} devices per request");
+        return Err(vec![field_error("devices", "too_many", detail)].into());
+    }
+    let import_one = |(index, entry): (usize, ImportedDevice)| async move {
+        let outcome = service.import_device(&entry).await;
+        (index, outcome)
+    };
+    let mut outcome =
+        stream::iter(devices.into_iter().enumerate()).map(import_one).buffered(IMPORT_CONCURRENCY);
+    let (mut imported, mut existing, mut rejected) = (0, 0, Vec::new());
+    while let Some((index, outcome)) = outcome.next().await {
+        match outcome? {
+            DeviceOutcome::Imported => imported += 1,
+            DeviceOutcome::AlreadyImported => existing += 1,
+            DeviceOutcome::Rejected(code, detail) => {
+                rejected.push(RejectedImport { index, code: code.into(), detail });
+            }
+        }
+    }
+    tracing::info!(imported, existing, refused = rejected.len(), "device ids imported");
+    Ok(Json(ImportOutcome { outcome: "done".into(), imported, existing, rejected }))
 }

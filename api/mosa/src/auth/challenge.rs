@@ -20,6 +20,7 @@
 use std::{sync::Arc, time::Duration};
 
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
+use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
     Cluster, Env,
     entities::{
@@ -28,22 +29,22 @@ use heliograph_cluster_api::{
     },
     model::DeviceId,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_mosa_wire::auth::Challenge;
+use heliograph_server::{ClientContext, Json, Problem};
 use hpke::{
     Deserializable as _, Kem, OpModeS, Serializable as _, aead::AesGcm256, kdf::HkdfSha256,
     kem::X25519HkdfSha256, single_shot_seal_with_rng,
 };
-use http::{StatusCode, Uri, uri::Authority};
+use http::{HeaderMap, Method, Uri, uri::Authority};
 use rand10::{SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
     auth::public_key::{self, PublicKey},
     codes,
     config::MosaConfig,
-    request_checks::Authorizer,
+    request_checks::{Authorizer, HeaderProblems, Timestamp},
     timeout::RequestTimeout,
     wire::fields,
 };
@@ -134,41 +135,6 @@ impl ChallengeService {
             hosts: config.hosts.clone(),
             authorizer: Arc::clone(authorizer),
         }
-    }
-
-    pub(crate) async fn get_challenge(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        self.authorizer.check_headers(ctx, 0)?;
-        let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
-        let query_param =
-            |param: &str| form_urlencoded::parse(query).find(|(name, _)| name == param);
-        let device =
-            query_param("device_id").ok_or_else(|| vec![fields::missing_field("device_id")])?.1;
-        let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
-        let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
-        // A node that has just started may not have joined the cluster yet.
-        let deadline = self.timeout.deadline();
-        while self.gateway_name().is_err() && Instant::now() < deadline {
-            tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
-        }
-        let mut nonce = [0; 8];
-        self.env.entropy.fill(&mut nonce);
-        let nonce = format!("{:016x}{}", self.env.clock.wall_ms(), hex::encode(nonce));
-        let host = self.verified_host(ctx).map(hex::encode).unwrap_or_default();
-        let challenge = self.build_challenge(&device, &nonce, &host)?;
-        let mut body = json!({
-            "text": self.text_to_sign(&device, &challenge)?,
-            "challenge": challenge,
-            "expires_in": CHALLENGE_TTL.as_secs(),
-        });
-        if let Some(PublicKey::Raw(key)) = key
-            && let Some(encrypted) = self.encrypt_challenge(&device, &key, &challenge)?
-        {
-            body["sealed"] = encrypted.into();
-        }
-        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// Returns the text to sign for a challenge, or `None` if the challenge has expired or was not
@@ -280,8 +246,8 @@ impl ChallengeService {
     ///
     /// Without this check, a malicious gateway could obtain an authentication challenge that
     /// contains the malicious gateway's host name.
-    fn verified_host(&self, ctx: &RequestContext) -> Option<String> {
-        let authority: Authority = ctx.origin().host.parse().ok()?;
+    fn verified_host(&self, client: &ClientContext) -> Option<String> {
+        let authority: Authority = client.origin().host.parse().ok()?;
         let hostname = authority.host().trim_matches(['[', ']']);
         let is_configured =
             self.hosts.iter().any(|configured| configured.eq_ignore_ascii_case(hostname));
@@ -322,4 +288,50 @@ impl ChallengeService {
             None => format!("heliograph-{}", hex::encode(&name[..8])),
         })
     }
+}
+
+/// Get a challenge with which a device proves that it owns its key.
+#[utoipa::path(
+    get, path = "/api/v1/auth/challenge", tag = "MOSA",
+    params(
+        Timestamp,
+        ("device_id" = DeviceId, Query, description = "The id of the device to register"),
+        ("public_key" = Option<String>, Query, format = "public-key",
+            description = "The public key, if it is an X25519 key. Such a key cannot sign, so the \
+                device decrypts `sealed` instead."),
+    ),
+    responses(
+        (status = 200, body = Challenge, description = "A single-use challenge"),
+        HeaderProblems, codes::VALIDATION_FAILED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn get_challenge(
+    State(service): State<Arc<ChallengeService>>,
+    client: ClientContext,
+    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+) -> Result<Json<Challenge>, Problem> {
+    service.authorizer.check_headers(&Method::GET, &headers, 0)?;
+    let query = query.as_deref().unwrap_or_default().as_bytes();
+    let query_param = |param: &str| form_urlencoded::parse(query).find(|(name, _)| name == param);
+    let device =
+        query_param("device_id").ok_or_else(|| vec![fields::missing_field("device_id")])?.1;
+    let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
+    let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
+    // A node that has just started may not have joined the cluster yet.
+    let deadline = service.timeout.deadline();
+    while service.gateway_name().is_err() && Instant::now() < deadline {
+        tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
+    }
+    let mut nonce = [0; 8];
+    service.env.entropy.fill(&mut nonce);
+    let nonce = format!("{:016x}{}", service.env.clock.wall_ms(), hex::encode(nonce));
+    let host = service.verified_host(&client).map(hex::encode).unwrap_or_default();
+    let challenge = service.build_challenge(&device, &nonce, &host)?;
+    let encrypted = match key {
+        Some(PublicKey::Raw(key)) => service.encrypt_challenge(&device, &key, &challenge)?,
+        _ => None,
+    };
+    let text = service.text_to_sign(&device, &challenge)?;
+    Ok(Json(Challenge { challenge, text, expires_in: CHALLENGE_TTL.as_secs(), encrypted }))
 }

@@ -1,7 +1,7 @@
 //! Limits how often a client may submit an account recovery code or a code for linking two devices.
 
 use heliograph_cluster_api::model::DeviceId;
-use heliograph_server::{ClientAddr, Problem, Rate, RateLimiter, RequestContext};
+use heliograph_server::{ClientAddr, ClientContext, Problem, Rate, RateLimiter};
 use tokio::time::Instant;
 
 /// Rate limit on attempts to enter a recovery code or a link code, per device and client IP
@@ -21,8 +21,7 @@ impl CodeAttemptLimiter {
 
     /// Counts one attempt to enter a recovery code or a link code. Fails if the client's IP address
     /// has made too many attempts for this device.
-    pub(crate) fn check(&self, ctx: &RequestContext, device: &DeviceId) -> Result<(), Problem> {
-        let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
-        self.0.acquire(&(device.clone(), client_addr), CODE_ATTEMPT_RATE, Instant::now()).check()
+    pub(crate) fn check(&self, client: &ClientContext, device: &DeviceId) -> Result<(), Problem> {
+        self.0.acquire(&(device.clone(), client.addr()), CODE_ATTEMPT_RATE, Instant::now()).check()
     }
 }

@@ -1,8 +1,9 @@
 //! Proof that a client owns a public key: a signature or a decrypted challenge.
 
-use std::{borrow::Cow, sync::Arc};
+use std::sync::Arc;
 
 use heliograph_cluster_api::model::DeviceId;
+use heliograph_mosa_wire::auth::OwnershipProof;
 use heliograph_server::{FieldError, Problem};
 
 use crate::{
@@ -12,21 +13,8 @@ use crate::{
     },
     codes,
     config::MosaConfig,
-    wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
+    wire::fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
 };
-
-/// A device id and a public key, with the evidence that the client owns the key.
-pub(crate) struct KeyProof {
-    pub(super) device: DeviceId,
-    pub(super) public_key: PublicKey,
-    /// The public key exactly as the client sent it.
-    public_key_text: String,
-    pub(super) signature: Option<Vec<u8>>,
-    /// The challenge that was signed, if the client requested one.
-    challenge: Option<String>,
-    /// The plaintext of an encrypted challenge, sent by clients whose key cannot sign.
-    decrypted_challenge: Option<String>,
-}
 
 /// Verifies that a client owns the public key that it presents.
 pub(crate) struct KeyVerifier {
@@ -39,50 +27,43 @@ impl KeyVerifier {
         Self { signature_texts: config.signature_texts.clone(), challenges: Arc::clone(challenges) }
     }
 
-    /// Verifies the challenge response in a request body, and returns the id of the public key that
-    /// it proves.
+    /// Verifies a signed or decrypted challenge, and returns the id of the public key that it
+    /// proves.
     pub(crate) async fn verify_key_ownership(
         &self,
         device: &DeviceId,
-        object: &JsonObject<'_>,
+        public_key: &str,
+        proof: &OwnershipProof,
     ) -> Result<[u8; 32], Problem> {
-        let request = parse_key_proof(Ok(device.clone()), object)?;
-        let present = [
-            ("signature", request.signature.is_some()),
-            ("challenge", request.challenge.is_some()),
-        ];
+        let key_id = parse_public_key(public_key)?.id();
+        let present =
+            [("signature", proof.signature.is_some()), ("challenge", proof.challenge.is_some())];
         let missing: Vec<_> = present
             .into_iter()
             .filter(|(_, present)| !present)
             .map(|(name, _)| missing_field(name))
             .collect();
-        if request.decrypted_challenge.is_none() && !missing.is_empty() {
+        if proof.decrypted.is_none() && !missing.is_empty() {
             return Err(missing.into());
         }
-        match self.verify_signature(&request, "").await? {
-            true => Ok(request.public_key.id()),
+        match self.verify_signature(device, public_key, proof, "").await? {
+            true => Ok(key_id),
             false => Err(codes::SIGNATURE_INVALID.into()),
         }
     }
 
-    /// Returns `true` if the request proves that the client owns the public key in the request. If
-    /// the proof uses a single-use challenge, this function marks the challenge as used.
+    /// Returns `true` if `proof` shows that the client owns the public key. If the proof uses a
+    /// single-use challenge, this function marks the challenge as used.
     pub(super) async fn verify_signature(
         &self,
-        request: &KeyProof,
+        device: &DeviceId,
+        public_key_text: &str,
+        OwnershipProof { signature, challenge, decrypted }: &OwnershipProof,
         timestamp: &str,
     ) -> Result<bool, Problem> {
-        let KeyProof {
-            device,
-            public_key,
-            public_key_text,
-            signature,
-            challenge,
-            decrypted_challenge,
-        } = request;
-        if let (Some(decrypted_challenge), PublicKey::Raw(key)) = (decrypted_challenge, public_key)
-        {
-            self.challenges.verify_decrypted_challenge(device, key, decrypted_challenge).await?;
+        let public_key = parse_public_key(public_key_text)?;
+        if let (Some(decrypted), PublicKey::Raw(key)) = (decrypted, &public_key) {
+            self.challenges.verify_decrypted_challenge(device, key, decrypted).await?;
             return Ok(true);
         }
         let Some(signature) = signature else { return Ok(false) };
@@ -113,33 +94,25 @@ impl KeyVerifier {
     }
 }
 
-pub(super) fn parse_key_proof(
-    device: Result<DeviceId, FieldError>,
-    object: &JsonObject<'_>,
-) -> Result<KeyProof, Problem> {
-    let mut errors = FieldErrors::default();
-    let device = errors.check(device);
-    let public_key = errors.check(parse_public_key(object));
-    let signature = errors.check(parse_signature(object));
-    let challenge = errors.check(object.string("challenge"));
-    let decrypted_challenge = errors.check(object.string("opened"));
-    errors.finish()?;
-    let (Some(device), Some((public_key, public_key_text)), Some(signature)) =
-        (device, public_key, signature)
-    else {
-        unreachable!("`errors.finish()` fails if any field is missing or invalid")
-    };
-    let text = |text: Option<Option<Cow<'_, str>>>| text.flatten().map(Into::into);
-    let (challenge, decrypted_challenge) = (text(challenge), text(decrypted_challenge));
-    Ok(KeyProof { device, public_key, public_key_text, signature, challenge, decrypted_challenge })
+/// Parses the fields of a request that prove ownership of a key.
+pub(crate) fn parse_proof(object: &JsonObject<'_>) -> Result<OwnershipProof, FieldErrors> {
+    validated!(OwnershipProof {
+        signature: parse_signature(object),
+        challenge: object.text("challenge"),
+        decrypted: object.text("opened"),
+    })
 }
 
-fn parse_public_key(object: &JsonObject<'_>) -> Result<(PublicKey, String), FieldError> {
-    let name = "public_key";
-    let text = object.required_string(name)?;
-    let key = PublicKey::parse(&text)
-        .ok_or_else(|| field_error(name, "invalid", public_key::INVALID_KEY_DETAIL))?;
-    Ok((key, text.into()))
+/// Returns the required `public_key` field as the client sent it, if it is a valid key.
+pub(crate) fn public_key_text(object: &JsonObject<'_>) -> Result<String, FieldErrors> {
+    let text = object.required_string("public_key")?;
+    parse_public_key(&text)?;
+    Ok(text.into())
+}
+
+pub(super) fn parse_public_key(text: &str) -> Result<PublicKey, FieldErrors> {
+    let invalid = || field_error("public_key", "invalid", public_key::INVALID_KEY_DETAIL).into();
+    PublicKey::parse(text).ok_or_else(invalid)
 }
 
 fn parse_signature(object: &JsonObject<'_>) -> Result<Option<Vec<u8>>, FieldError> {

@@ -4,21 +4,24 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     ApiKey, Auth, Cluster, RecoveryCode, RecoveryProof, Registration, RelayError,
 };
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mosa_wire::{auth::NewRecoveryCode, devices::DeviceChanged};
+use heliograph_server::{ClientContext, FieldError, Json, Problem};
 use tokio::time::Instant;
 
 use crate::{
-    auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
+    auth::{
+        code_attempts::CodeAttemptLimiter,
+        key_proof::{KeyVerifier, parse_proof},
+    },
     codes,
     config::MosaConfig,
-    request_checks::Authorizer,
+    request_checks::{AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
     timeout::RequestTimeout,
-    wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
+    wire::fields::{JsonObject, field_error, missing_field, validated},
 };
 
 /// Parses an optional recovery code from the JSON field `name`.
@@ -35,7 +38,6 @@ pub(crate) fn parse_recovery_code(
 pub(crate) struct RecoveryService {
     relay: Arc<dyn Auth>,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
     key_verifier: Arc<KeyVerifier>,
     code_attempts: Arc<CodeAttemptLimiter>,
 }
@@ -44,57 +46,14 @@ impl RecoveryService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         key_verifier: &Arc<KeyVerifier>,
         code_attempts: &Arc<CodeAttemptLimiter>,
     ) -> Self {
         Self {
             relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
             key_verifier: Arc::clone(key_verifier),
             code_attempts: Arc::clone(code_attempts),
-        }
-    }
-
-    /// Handles `PUT auth/recovery`: sets or replaces the device's recovery code.
-    pub(crate) async fn set_recovery_code(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
-        let device = principal.device;
-        let object = JsonObject::parse(&body)?;
-        let mut errors = FieldErrors::default();
-        let new_code = parse_recovery_code(&object, "new_code")
-            .and_then(|new_code| new_code.ok_or(missing_field("new_code")));
-        let (new_code, current_code) =
-            (errors.check(new_code), errors.check(parse_recovery_code(&object, "recovery_code")));
-        errors.finish()?;
-        let (Some(new_code), Some(current_code)) = (new_code, current_code) else {
-            unreachable!("`errors.finish()` fails if any field is missing or invalid")
-        };
-        let proof = match current_code {
-            Some(current_code) => {
-                self.code_attempts.check(ctx, &device)?;
-                RecoveryProof::Code(current_code)
-            }
-            None => RecoveryProof::PublicKey(
-                self.key_verifier.verify_key_ownership(&device, &object).await?,
-            ),
-        };
-        match self
-            .relay
-            .set_recovery_code(&device, &new_code, &proof, self.timeout.deadline())
-            .await
-        {
-            // The challenge was signed with a key other than the device's registered key.
-            Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
-            result => {
-                result?;
-                let body = json!({ "success": true, "device_id": device.as_str() });
-                Ok(json_response(StatusCode::OK, &body))
-            }
         }
     }
 
@@ -102,12 +61,61 @@ impl RecoveryService {
     /// proof.
     pub(crate) async fn recover_device(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         code: &RecoveryCode,
         registration: Registration,
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
-        self.code_attempts.check(ctx, &registration.device)?;
+        self.code_attempts.check(client, &registration.device)?;
         Ok(self.relay.recover_device(registration, code, deadline).await?)
+    }
+}
+
+/// Set the recovery code with which another phone can take over the device id.
+///
+/// Authorize the change with the current recovery code, which is then revoked, or with a signed
+/// challenge. After a signed challenge, the previous code stays valid for 2 weeks.
+#[utoipa::path(
+    put, path = "/api/v1/auth/recovery", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = NewRecoveryCode,
+    responses(
+        (status = 200, body = DeviceChanged, description = "The new recovery code is in effect"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::SIGNATURE_INVALID,
+        codes::RECOVERY_INVALID, codes::RECOVERY_FULL,
+    ),
+)]
+pub(crate) async fn set_recovery_code(
+    State(service): State<Arc<RecoveryService>>,
+    client: ClientContext,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<DeviceChanged>, Problem> {
+    let object = JsonObject::parse(&body)?;
+    let request = validated!(NewRecoveryCode {
+        new_code: parse_recovery_code(&object, "new_code")
+            .and_then(|new_code| new_code.ok_or(missing_field("new_code"))),
+        recovery_code: parse_recovery_code(&object, "recovery_code"),
+        public_key: object.text("public_key"),
+        proof: parse_proof(&object),
+    })?;
+    let device = caller.device;
+    let proof = match request.recovery_code {
+        Some(current_code) => {
+            service.code_attempts.check(&client, &device)?;
+            RecoveryProof::Code(current_code)
+        }
+        None => {
+            let public_key = request.public_key.ok_or_else(|| vec![missing_field("public_key")])?;
+            let verified =
+                service.key_verifier.verify_key_ownership(&device, &public_key, &request.proof);
+            RecoveryProof::PublicKey(verified.await?)
+        }
+    };
+    let deadline = service.timeout.deadline();
+    match service.relay.set_recovery_code(&device, &request.new_code, &proof, deadline).await {
+        // The challenge was signed with a key other than the device's registered key.
+        Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
+        Err(error) => Err(error.into()),
+        Ok(()) => Ok(Json(DeviceChanged { success: true, device_id: device })),
     }
 }

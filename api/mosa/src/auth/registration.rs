@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     ApiKey, Cluster, DeviceInfo, Env, Registration, RegistrationPolicy, RegistrationProof, Relay,
     RelayError,
     entities::{Entities, EntityId, Transaction},
     model::DeviceId,
 };
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mosa_wire::auth::{Registered, RegistrationRequest};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, bearer_token};
+use http::Method;
 use tokio::time::Instant;
 use unicode_normalization::is_nfc;
 use unicode_security::{GeneralSecurityProfile as _, general_security_profile::IdentifierType};
@@ -18,17 +19,17 @@ use unicode_security::{GeneralSecurityProfile as _, general_security_profile::Id
 use crate::{
     auth::{
         confusables::{self, ConfusableCheck, ConfusableIds},
-        invitations::{presented_invitation, redeem, undo_redemption},
-        key_proof::{KeyProof, KeyVerifier, parse_key_proof},
+        invitations::{invitation_for_token, redeem, undo_redemption},
+        key_proof::{KeyVerifier, parse_proof, parse_public_key, public_key_text},
         recovery_codes::{self, RecoveryService},
         registration_limit::RegistrationLimiter,
         takeover_requests::TakeoverService,
     },
     codes,
     config::MosaConfig,
-    request_checks::Authorizer,
+    request_checks::{Authorizer, BodyProblems, HeaderProblems, LastParam, Timestamp},
     timeout::RequestTimeout,
-    wire::fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field},
+    wire::fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field, validated},
 };
 
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
@@ -76,73 +77,22 @@ impl RegistrationService {
         }
     }
 
-    pub(crate) async fn register(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let timestamp = self.authorizer.check_headers(ctx, MAX_REGISTRATION_BYTES)?.to_owned();
-        let policy = self.relay.client_policy();
-        self.limiter.check_request_rate(ctx)?;
-        let body = ctx.body(MAX_REGISTRATION_BYTES).await?;
-        let object = JsonObject::parse(&body)?;
-        let request = parse_registration(&object)?;
-        let recovery_code = recovery_codes::parse_recovery_code(&object, "recovery_code")
-            .map_err(|error| vec![error])?;
-        let deadline = self.timeout.deadline();
-        // When registration is closed, reject new device ids. Skip this check if the request has a
-        // recovery code, because only an already registered device can have such a code.
-        if policy.registration == RegistrationPolicy::Closed && recovery_code.is_none() {
-            let info = self.relay.device(&request.device, deadline).await?;
-            if !info.is_some_and(|info| is_id_reserved(&info, self.env.clock.wall_ms())) {
-                return Err(codes::REGISTRATION_CLOSED.into());
-            }
-        }
-        let proof = self.registration_proof(ctx, &request, &timestamp, deadline).await?;
-        if proof == RegistrationProof::None && policy.registration == RegistrationPolicy::Signed {
-            return Err(match request.signature {
-                Some(_) => codes::SIGNATURE_INVALID.into(),
-                None => vec![missing_field("signature")].into(),
-            });
-        }
-        let confusable_check = match &recovery_code {
-            None => self.confusables.check_confusable(&request.device, deadline).await?,
-            Some(_) => None,
-        };
-        let (device, public_key) = (request.device, request.public_key.id());
-        let registration = Registration { device: device.clone(), public_key, proof };
-        let key = match (&recovery_code, policy.registration) {
-            (Some(recovery_code), _) => {
-                self.recovery.recover_device(ctx, recovery_code, registration, deadline).await?
-            }
-            (None, RegistrationPolicy::Invite) => {
-                let invitation =
-                    presented_invitation(ctx, &object).ok_or(codes::INVITATION_INVALID)?;
-                self.register_invited(ctx, &invitation, registration, confusable_check, deadline)
-                    .await?
-            }
-            _ => {
-                self.limiter.count_new_device(ctx, &device, &policy, deadline).await?;
-                self.register_device(ctx, registration, confusable_check, deadline).await?
-            }
-        };
-        let body = json!({
-            "success": true,
-            "device_id": device.as_str(),
-            "api_key": key.expose(),
-        });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
     /// Returns how the request proves ownership of the device: by signature, by API key, both or
     /// neither.
     async fn registration_proof(
         &self,
-        ctx: &RequestContext,
-        request: &KeyProof,
+        api_key: Option<ApiKey>,
+        request: &RegistrationRequest,
         timestamp: &str,
         deadline: Instant,
     ) -> Result<RegistrationProof, Problem> {
         // Look up the API key before verifying the signature. Verification uses up the single-use
         // challenge, which would be wasted if the lookup failed afterward.
-        let has_api_key = self.has_valid_api_key(ctx, &request.device, deadline).await?;
-        Ok(match (self.key_verifier.verify_signature(request, timestamp).await?, has_api_key) {
+        let RegistrationRequest { device_id, public_key, proof, .. } = request;
+        let has_api_key = self.has_valid_api_key(api_key, device_id, deadline).await?;
+        let is_signed =
+            self.key_verifier.verify_signature(device_id, public_key, proof, timestamp).await?;
+        Ok(match (is_signed, has_api_key) {
             (true, true) => RegistrationProof::Both,
             (true, false) => RegistrationProof::Signature,
             (false, true) => RegistrationProof::ApiKey,
@@ -152,11 +102,11 @@ impl RegistrationService {
 
     async fn has_valid_api_key(
         &self,
-        ctx: &RequestContext,
+        api_key: Option<ApiKey>,
         device: &DeviceId,
         deadline: Instant,
     ) -> Result<bool, Problem> {
-        let Ok(key) = ctx.bearer_token() else { return Ok(false) };
+        let Some(key) = api_key else { return Ok(false) };
         match self.relay.authenticate(&key, deadline).await {
             Ok(principal) => Ok(principal.device == *device),
             Err(RelayError::Unauthenticated) => Ok(false),
@@ -166,7 +116,7 @@ impl RegistrationService {
 
     async fn register_device(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         registration: Registration,
         confusable_check: Option<ConfusableCheck>,
         deadline: Instant,
@@ -182,7 +132,7 @@ impl RegistrationService {
         let attempt = registration.clone();
         match self.relay.register(registration, deadline).await {
             Err(RelayError::DeviceTaken) => {
-                Err(self.takeovers.reject_taken_id(ctx, &attempt, deadline).await)
+                Err(self.takeovers.reject_taken_id(client, &attempt, deadline).await)
             }
             registered => Ok(registered?),
         }
@@ -190,7 +140,7 @@ impl RegistrationService {
 
     async fn register_invited(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         invitation: &EntityId,
         registration: Registration,
         confusable_check: Option<ConfusableCheck>,
@@ -201,7 +151,8 @@ impl RegistrationService {
         self.entities
             .transact(invitation, self.entities.new_idempotency_key(), deadline, op)
             .await?;
-        let registered = self.register_device(ctx, registration, confusable_check, deadline).await;
+        let registered =
+            self.register_device(client, registration, confusable_check, deadline).await;
         let id_taken_codes = [codes::DEVICE_TAKEN, confusables::confusable_id_error().code()];
         if registered.as_ref().is_err_and(|problem| id_taken_codes.contains(&problem.code())) {
             let op = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
@@ -214,6 +165,82 @@ impl RegistrationService {
         }
         registered
     }
+}
+
+/// Register a device, or issue a new API key to an existing device.
+///
+/// An existing device proves its identity with a signature or with one of its API keys. A new phone
+/// with a different key pair can take over the device id with the recovery code. Without that code,
+/// the `device_taken` problem has a `release_code` with which an operator can approve the takeover.
+#[utoipa::path(
+    post, path = "/api/v1/auth/register", tag = "MOSA",
+    params(Timestamp),
+    request_body = RegistrationRequest,
+    responses(
+        (status = 200, body = Registered, description = "The new API key"),
+        HeaderProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::REGISTRATION_CLOSED,
+        codes::INVITATION_INVALID, codes::RECOVERY_INVALID, codes::DEVICE_BANNED,
+        codes::DEVICE_TAKEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
+        codes::STORAGE_FAILED, codes::NO_SPACE,
+    ),
+)]
+pub(crate) async fn register(
+    State(service): State<Arc<RegistrationService>>,
+    client: ClientContext,
+    LastParam(invite): LastParam,
+    body: RequestBody,
+) -> Result<Json<Registered>, Problem> {
+    let headers = body.headers();
+    let timestamp = service
+        .authorizer
+        .check_headers(&Method::POST, headers, MAX_REGISTRATION_BYTES)?
+        .to_owned();
+    let api_key = bearer_token(headers).ok();
+    let invite = invite.or_else(|| Some(headers.get("x-mosa-invite")?.to_str().ok()?.to_owned()));
+    let policy = service.relay.client_policy();
+    service.limiter.check_request_rate(&client)?;
+    let body = body.bytes(MAX_REGISTRATION_BYTES).await?;
+    let request = parse_registration(&JsonObject::parse(&body)?)?;
+    let deadline = service.timeout.deadline();
+    // When registration is closed, reject new device ids. Skip this check if the request has a
+    // recovery code, because only an already registered device can have such a code.
+    if policy.registration == RegistrationPolicy::Closed && request.recovery_code.is_none() {
+        let info = service.relay.device(&request.device_id, deadline).await?;
+        if !info.is_some_and(|info| is_id_reserved(&info, service.env.clock.wall_ms())) {
+            return Err(codes::REGISTRATION_CLOSED.into());
+        }
+    }
+    let proof = service.registration_proof(api_key, &request, &timestamp, deadline).await?;
+    if proof == RegistrationProof::None && policy.registration == RegistrationPolicy::Signed {
+        return Err(match request.proof.signature {
+            Some(_) => codes::SIGNATURE_INVALID.into(),
+            None => vec![missing_field("signature")].into(),
+        });
+    }
+    let confusable_check = match &request.recovery_code {
+        None => service.confusables.check_confusable(&request.device_id, deadline).await?,
+        Some(_) => None,
+    };
+    let (device, public_key) = (request.device_id, parse_public_key(&request.public_key)?.id());
+    let registration = Registration { device: device.clone(), public_key, proof };
+    let key = match (&request.recovery_code, policy.registration) {
+        (Some(recovery_code), _) => {
+            service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
+        }
+        (None, RegistrationPolicy::Invite) => {
+            let token = invite.or(request.invite).ok_or(codes::INVITATION_INVALID)?;
+            let invitation = invitation_for_token(&token);
+            service
+                .register_invited(&client, &invitation, registration, confusable_check, deadline)
+                .await?
+        }
+        _ => {
+            service.limiter.count_new_device(&client, &device, &policy, deadline).await?;
+            service.register_device(&client, registration, confusable_check, deadline).await?
+        }
+    };
+    let api_key = key.expose().to_owned();
+    Ok(Json(Registered { success: true, device_id: Some(device), api_key }))
 }
 
 /// Returns `true` if the device id is still reserved for the public key that is stored with it.
@@ -253,8 +280,15 @@ fn validate_device_id(device: DeviceId) -> Result<DeviceId, FieldError> {
     Ok(device)
 }
 
-pub(crate) fn parse_registration(object: &JsonObject<'_>) -> Result<KeyProof, Problem> {
-    parse_key_proof(object.device_id("device_id").and_then(validate_device_id), object)
+pub(crate) fn parse_registration(object: &JsonObject<'_>) -> Result<RegistrationRequest, Problem> {
+    Ok(validated!(RegistrationRequest {
+        device_id: object.device_id("device_id").and_then(validate_device_id),
+        public_key: public_key_text(object),
+        proof: parse_proof(object),
+        // An `invite` of the wrong type counts as absent, because most gateways do not need one.
+        invite: Ok::<_, FieldError>(object.text("invite").unwrap_or_default()),
+        recovery_code: recovery_codes::parse_recovery_code(object, "recovery_code"),
+    })?)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
     },
     model::DeviceId,
 };
-use heliograph_server::{ClientAddr, LimitPolicy, Problem, Rate, RateLimiter, RequestContext};
+use heliograph_server::{ClientAddr, ClientContext, LimitPolicy, Problem, Rate, RateLimiter};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -145,28 +145,32 @@ impl RegistrationLimiter {
 
     /// Counts one registration request toward the rate limit of the client's IP address, and fails
     /// if the limit is exceeded.
-    pub(crate) fn check_request_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
-        let is_limited = self.relay.client_policy().registrations_per_hour > 0;
-        let Some(client_addr) = ctx.client_addr().filter(|_| is_limited) else { return Ok(()) };
+    pub(crate) fn check_request_rate(&self, client: &ClientContext) -> Result<(), Problem> {
+        if self.relay.client_policy().registrations_per_hour == 0 {
+            return Ok(());
+        }
+        let client_addr = client.addr();
         let rate_limit = self.request_limiter.acquire(
             &client_addr,
             client_addr.scale_rate(REGISTRATION_REQUEST_RATE),
             Instant::now(),
         );
-        rate_limit.check().inspect_err(|_| ctx.record_rejection())
+        rate_limit.check().inspect_err(|_| client.record_rejection())
     }
 
     /// Counts a new device against its IP address's registration limit, and fails if the limit is
     /// exceeded. Devices that are already registered are not counted.
     pub(crate) async fn count_new_device(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         device: &DeviceId,
         policy: &ClientPolicy,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        let limited_addr = ctx.client_addr().filter(|_| policy.registrations_per_hour > 0);
-        let Some(client_addr) = limited_addr else { return Ok(()) };
+        if policy.registrations_per_hour == 0 {
+            return Ok(());
+        }
+        let client_addr = client.addr();
         let rate = RegistrationRate {
             per_hour: client_addr.scale_limit(policy.registrations_per_hour),
             burst: client_addr.scale_limit(policy.registrations_burst),
@@ -178,7 +182,7 @@ impl RegistrationLimiter {
             .await
             .inspect_err(|problem| {
                 if problem.code() == codes::REGISTRATIONS_MAX {
-                    ctx.record_rejection();
+                    client.record_rejection();
                 }
             })
     }

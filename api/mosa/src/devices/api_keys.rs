@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use heliograph_cluster_api::{Auth, Cluster, RevokeScope};
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mosa_wire::auth::{Registered, RevokeRequest, Revoked};
+use heliograph_server::{Json, Problem, RequestBody};
 
 use crate::{
     config::MosaConfig,
     devices::push::PushService,
-    request_checks::Authorizer,
+    request_checks::{
+        Authorized, Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
+    },
     timeout::RequestTimeout,
     wire::fields::{JsonObject, field_error},
 };
@@ -37,47 +39,64 @@ impl ApiKeyService {
             push: Arc::clone(push),
         }
     }
-
-    pub(crate) async fn rotate_key(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let principal = self.authorizer.authorize(ctx).await?;
-        let key = self.relay.rotate_key(&principal, self.timeout.deadline()).await?;
-        let device = principal.device.as_str();
-        let body = json!({ "success": true, "device_id": device, "api_key": key.expose() });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
-    pub(crate) async fn revoke_keys(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, scope) = if ctx.has_body() {
-            let (principal, body) = self.authorizer.authorize_body(ctx).await?;
-            (principal, parse_scope(&JsonObject::parse(&body)?)?)
-        } else {
-            (self.authorizer.authorize(ctx).await?, RevokeScope::AllKeys)
-        };
-        self.relay.revoke_keys(&principal, scope, self.timeout.deadline()).await?;
-        if scope == RevokeScope::AllKeys {
-            // A thief with a stolen API key may have set their own push endpoint. Removing it is
-            // best effort, since the keys are already revoked.
-            let _ = self.push.disable_push(&principal.device).await;
-        }
-        let revoked = match scope {
-            RevokeScope::ThisKey => "key",
-            RevokeScope::AllKeys => "all",
-        };
-        Ok(json_response(StatusCode::OK, &json!({ "success": true, "revoked": revoked })))
-    }
 }
 
-pub(crate) fn parse_scope(object: &JsonObject<'_>) -> Result<RevokeScope, Problem> {
+/// Rotate the API key.
+///
+/// The old key is revoked when the new key is first used.
+#[utoipa::path(
+    post, path = "/api/v1/auth/rotate", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = Registered, description = "The new API key"),
+        HeaderProblems, KeyProblems,
+    ),
+)]
+pub(crate) async fn rotate_key(
+    State(service): State<Arc<ApiKeyService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<Registered>, Problem> {
+    let key = service.relay.rotate_key(&caller, service.timeout.deadline()).await?;
+    let api_key = key.expose().to_owned();
+    Ok(Json(Registered { success: true, device_id: Some(caller.device), api_key }))
+}
+
+/// Revoke this API key or all API keys of the device.
+#[utoipa::path(
+    post, path = "/api/v1/auth/revoke", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = Option<RevokeRequest>,
+    responses(
+        (status = 200, body = Revoked, description = "The keys are revoked on every node"),
+        HeaderProblems, KeyProblems, BodyProblems,
+    ),
+)]
+pub(crate) async fn revoke_key(
+    State(service): State<Arc<ApiKeyService>>,
+    Authorized(caller): Authorized,
+    body: RequestBody,
+) -> Result<Json<Revoked>, Problem> {
+    let (principal, scope) = if body.is_empty() {
+        (caller, RevokeScope::AllKeys)
+    } else {
+        let max_bytes = body.max_bytes();
+        let (caller, body) = service.authorizer.read_body(body, max_bytes).await?;
+        (caller, parse_revocation(&JsonObject::parse(&body)?)?.scope)
+    };
+    service.relay.revoke_keys(&principal, scope, service.timeout.deadline()).await?;
+    if scope == RevokeScope::AllKeys {
+        // A thief with a stolen API key may have set their own push endpoint. Removing it is
+        // best effort, since the keys are already revoked.
+        let _ = service.push.disable_push(&principal.device).await;
+    }
+    Ok(Json(Revoked { success: true, revoked: scope }))
+}
+
+pub(crate) fn parse_revocation(object: &JsonObject<'_>) -> Result<RevokeRequest, Problem> {
     let scope = object.string("scope").map_err(|error| vec![error])?;
     match scope.as_deref() {
-        None | Some("all") => Ok(RevokeScope::AllKeys),
-        Some("key") => Ok(RevokeScope::ThisKey),
+        None | Some("all") => Ok(RevokeRequest { scope: RevokeScope::AllKeys }),
+        Some("key") => Ok(RevokeRequest { scope: RevokeScope::ThisKey }),
         Some(_) => Err(vec![field_error("scope", "unknown_value", "must be key or all")].into()),
     }
 }

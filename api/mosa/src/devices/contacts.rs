@@ -2,19 +2,27 @@
 
 use std::sync::Arc;
 
+use axum::{
+    extract::State,
+    response::{IntoResponse as _, Response},
+};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     AcceptPolicy, Cluster, ContactChange, ContactState, Contacts, Principal, model::DeviceId,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mosa_wire::devices::{
+    Contact, ContactChanged, DeviceChanged, PolicyChanged, SetContact, SetPolicy,
+};
+use heliograph_server::{FieldError, Json, Problem};
 
 use crate::{
+    codes,
     config::MosaConfig,
-    request_checks::Authorizer,
+    request_checks::{
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
+    },
     timeout::RequestTimeout,
-    wire::fields::{self, JsonObject, POLICY_PATH_SEGMENT, field_error},
+    wire::fields::{self, JsonObject, POLICY_PATH_SEGMENT, field_error, validated},
 };
 
 /// Maximum number of ids in the `written_to` list. Most users have fewer contacts.
@@ -26,90 +34,30 @@ const APPROVAL_CONCURRENCY: usize = 16;
 pub(crate) struct ContactService {
     relay: Arc<dyn Contacts>,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
 }
 
 impl ContactService {
-    pub(crate) fn new(
-        cluster: &Cluster,
-        config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
-        }
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+        Self { relay: cluster.relay.clone(), timeout: RequestTimeout(config.request_timeout) }
     }
 
-    /// Handles two routes:
-    ///
-    /// - `PUT contacts/policy` with an `accept` field sets which senders the caller accepts.
-    /// - `PUT contacts/{device}` with a `state` field approves or blocks one contact.
-    ///
-    /// If the body has a `state` field, the last path segment is always a device id, even if it is
-    /// `policy`.
-    pub(crate) async fn set_contact(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (owner, body) = self.authorizer.authorize_body(ctx).await?;
-        let contact = parse_contact_param(ctx)?;
-        let object = JsonObject::parse(&body)?;
-        let (change, response) = if contact.as_str() == POLICY_PATH_SEGMENT && !object.has("state")
-        {
-            let accept_policy = parse_accept_policy(&object)?;
-            // First approve the caller's existing contacts, then change which senders the caller
-            // accepts. In the opposite order, messages from those contacts could be rejected
-            // between the two steps.
-            self.approve_contacts(&owner, parse_written_to(&object)?).await?;
-            (
-                ContactChange::SetPolicy(accept_policy),
-                json!({ "success": true, "accept": accept_policy }),
-            )
-        } else {
-            let state = parse_contact_state(&object)?;
-            let response =
-                json!({ "success": true, "device_id": contact.as_str(), "state": state });
-            (ContactChange::Set(contact, Some(state)), response)
-        };
-        self.update_contacts(&owner, change).await?;
-        Ok(json_response(StatusCode::OK, &response))
+    async fn contact(&self, owner: &Principal, device_id: DeviceId) -> Result<Contact, Problem> {
+        let (accept, state) =
+            self.relay.contact(&owner.device, &device_id, self.timeout.deadline()).await?;
+        Ok(Contact { device_id, state, accept })
     }
 
-    /// Handles `GET contacts/{device}`: returns the contact's state and the caller's accept policy.
-    pub(crate) async fn get_contact(
+    async fn set_state(
         &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = self.authorizer.authorize(ctx).await?.device;
-        let contact = parse_contact_param(ctx)?;
-        let (accept_policy, state) =
-            self.relay.contact(&device, &contact, self.timeout.deadline()).await?;
-        let response =
-            json!({ "device_id": contact.as_str(), "state": state, "accept": accept_policy });
-        Ok(json_response(StatusCode::OK, &response))
-    }
-
-    /// Handles `DELETE contacts/{device}`: clears the contact's state. For `policy`, it resets the
-    /// accept policy and also clears any contact with that name.
-    pub(crate) async fn delete_contact(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let owner = self.authorizer.authorize(ctx).await?;
-        let contact = parse_contact_param(ctx)?;
-        let response = if contact.as_str() == POLICY_PATH_SEGMENT {
-            let accept_policy = AcceptPolicy::default();
-            let change = ContactChange::SetPolicy(accept_policy);
-            self.update_contacts(&owner, change).await?;
-            json!({ "success": true, "accept": accept_policy })
-        } else {
-            json!({ "success": true, "device_id": contact.as_str() })
-        };
-        let change = ContactChange::Set(contact, None);
-        self.update_contacts(&owner, change).await?;
-        Ok(json_response(StatusCode::OK, &response))
+        owner: &Principal,
+        device_id: DeviceId,
+        object: &JsonObject<'_>,
+    ) -> Result<ContactChanged, Problem> {
+        let SetContact { state } = validated!(SetContact {
+            state: object.choice("state", "must be approved or blocked"),
+        })?;
+        self.update_contacts(owner, ContactChange::Set(device_id.clone(), Some(state))).await?;
+        Ok(ContactChanged { success: true, device_id, state })
     }
 
     /// Applies a contact change unless the caller's API key has been revoked. The key is checked
@@ -161,53 +109,145 @@ impl ContactService {
     }
 }
 
-fn parse_contact_param(ctx: &RequestContext) -> Result<DeviceId, Problem> {
-    let invalid = || field_error("device_id", "invalid", "must be percent-encoded UTF-8");
-    let text = ctx.path_param("device").ok_or_else(|| vec![invalid()])?;
-    Ok(fields::parse_device_id("device_id", text).map_err(|error| vec![error])?)
+/// Get the policy that decides which senders are accepted.
+#[utoipa::path(
+    get, path = "/api/v1/contacts/policy", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = Contact, description = "The policy, in `accept`"),
+        HeaderProblems, KeyProblems,
+    ),
+)]
+pub(crate) async fn get_policy(
+    State(service): State<Arc<ContactService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<Contact>, Problem> {
+    service.contact(&caller, device_named_policy()).await.map(Json)
 }
 
-fn parse_accept_policy(object: &JsonObject<'_>) -> Result<AcceptPolicy, Problem> {
-    let choices = [
-        ("everybody", AcceptPolicy::Everyone),
-        ("known", AcceptPolicy::Contacted),
-        ("listed", AcceptPolicy::Listed),
-    ];
-    parse_choice(object, "accept", choices, "must be everybody, known or listed")
+/// Set the default policy for senders that have no contact entry.
+#[utoipa::path(
+    put, path = "/api/v1/contacts/policy", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = SetPolicy,
+    responses(
+        (status = 200, body = PolicyChanged, description = "The change is in effect on every node"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::CONTACTS_FULL,
+    ),
+)]
+pub(crate) async fn set_policy(
+    State(service): State<Arc<ContactService>>,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Response, Problem> {
+    let object = JsonObject::parse(&body)?;
+    if object.has("state") {
+        let changed = service.set_state(&caller, device_named_policy(), &object).await?;
+        return Ok(Json(changed).into_response());
+    }
+    let SetPolicy { accept, written_to } = validated!(SetPolicy {
+        accept: object.choice("accept", "must be everybody, known or listed"),
+        written_to: parse_written_to(&object),
+    })?;
+    // First approve the caller's existing contacts, then change which senders the caller accepts.
+    // In the opposite order, messages from those contacts could be rejected between the two steps.
+    service.approve_contacts(&caller, written_to).await?;
+    service.update_contacts(&caller, ContactChange::SetPolicy(accept)).await?;
+    Ok(Json(PolicyChanged { success: true, accept }).into_response())
+}
+
+/// Reset the policy so that all senders are accepted.
+#[utoipa::path(
+    delete, path = "/api/v1/contacts/policy", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = PolicyChanged, description = "The change is in effect"),
+        HeaderProblems, KeyProblems,
+    ),
+)]
+pub(crate) async fn forget_policy(
+    State(service): State<Arc<ContactService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<PolicyChanged>, Problem> {
+    let accept = AcceptPolicy::default();
+    service.update_contacts(&caller, ContactChange::SetPolicy(accept)).await?;
+    service.update_contacts(&caller, ContactChange::Set(device_named_policy(), None)).await?;
+    Ok(Json(PolicyChanged { success: true, accept }))
+}
+
+/// Get the contact entry for another device.
+#[utoipa::path(
+    get, path = "/api/v1/contacts/{device_id}", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, ("device_id" = DeviceId, Path, description = "The id of the other device")),
+    responses(
+        (status = 200, body = Contact, description = "The current state"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn get_contact(
+    State(service): State<Arc<ContactService>>,
+    Authorized(caller): Authorized,
+    contact: LastParam,
+) -> Result<Json<Contact>, Problem> {
+    service.contact(&caller, contact.device_id("device_id")?).await.map(Json)
+}
+
+/// Approve or block another device as a sender.
+#[utoipa::path(
+    put, path = "/api/v1/contacts/{device_id}", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, ("device_id" = DeviceId, Path, description = "The id of the other device")),
+    request_body = SetContact,
+    responses(
+        (status = 200, body = ContactChanged, description = "The change is in effect on every node"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::CONTACTS_FULL,
+    ),
+)]
+pub(crate) async fn set_contact(
+    State(service): State<Arc<ContactService>>,
+    contact: LastParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<ContactChanged>, Problem> {
+    let contact = contact.device_id("device_id")?;
+    service.set_state(&caller, contact, &JsonObject::parse(&body)?).await.map(Json)
+}
+
+/// Delete the contact entry for another device.
+#[utoipa::path(
+    delete, path = "/api/v1/contacts/{device_id}", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, ("device_id" = DeviceId, Path, description = "The id of the other device")),
+    responses(
+        (status = 200, body = DeviceChanged, description = "The change is in effect"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn forget_contact(
+    State(service): State<Arc<ContactService>>,
+    Authorized(caller): Authorized,
+    contact: LastParam,
+) -> Result<Json<DeviceChanged>, Problem> {
+    let device_id = contact.device_id("device_id")?;
+    service.update_contacts(&caller, ContactChange::Set(device_id.clone(), None)).await?;
+    Ok(Json(DeviceChanged { success: true, device_id }))
+}
+
+/// Returns the device id `policy`, which cannot be registered but may have been imported.
+/// The policy routes also apply to this device, because they have the same path.
+fn device_named_policy() -> DeviceId {
+    DeviceId::new(POLICY_PATH_SEGMENT).expect("the constant is a valid device id")
 }
 
 /// Parses the `written_to` field, which lists the devices that the caller has sent messages to.
 ///
 /// The client must supply this list. While a device accepts messages from all senders, the gateway
 /// does not record whom that device sends messages to.
-fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, Problem> {
+fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, FieldError> {
     let (name, expected) = ("written_to", "must be a list of device ids");
-    let ids = object.optional::<Vec<String>>(name, expected).map_err(|error| vec![error])?;
-    let ids = ids.unwrap_or_default();
+    let ids = object.optional::<Vec<String>>(name, expected)?.unwrap_or_default();
     if ids.len() > MAX_WRITTEN_TO {
         let detail = format!(
             "must contain at most {MAX_WRITTEN_TO} ids: approve the others individually with \
              `state`"
         );
-        return Err(vec![field_error(name, "too_many", detail)].into());
+        return Err(field_error(name, "too_many", detail));
     }
-    let devices = ids.iter().map(|id| fields::parse_device_id(name, id));
-    Ok(devices.collect::<Result<_, _>>().map_err(|error| vec![error])?)
-}
-
-fn parse_contact_state(object: &JsonObject<'_>) -> Result<ContactState, Problem> {
-    let choices = [("approved", ContactState::Approved), ("blocked", ContactState::Blocked)];
-    parse_choice(object, "state", choices, "must be approved or blocked")
-}
-
-/// Parses a required string field that must match one of `choices`.
-fn parse_choice<T, const N: usize>(
-    object: &JsonObject<'_>,
-    name: &'static str,
-    choices: [(&str, T); N],
-    expected: &'static str,
-) -> Result<T, Problem> {
-    let text = object.required_string(name).map_err(|error| vec![error])?;
-    let found = choices.into_iter().find(|(choice, _)| *choice == text).map(|(_, value)| value);
-    found.ok_or_else(|| vec![field_error(name, "unknown_value", expected)].into())
+    ids.iter().map(|id| fields::parse_device_id(name, id)).collect()
 }

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Cluster, Contacts, DeviceLink, Env, RelayError,
@@ -14,19 +15,25 @@ use heliograph_cluster_api::{
     },
     model::DeviceId,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_mosa_wire::devices::{
+    DeviceChanged, LinkList, LinkRequest, LinkResponse, LinkedDevice,
+};
+use heliograph_server::{ClientContext, FieldError, Json, Problem};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::{
-    auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
+    auth::{
+        code_attempts::CodeAttemptLimiter,
+        key_proof::{KeyVerifier, parse_proof, public_key_text},
+    },
     codes,
     config::MosaConfig,
-    request_checks::Authorizer,
+    request_checks::{
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
+    },
     timeout::RequestTimeout,
     wire::{
-        fields::{self, JsonObject, field_error},
+        fields::{JsonObject, field_error, validated},
         metadata,
     },
 };
@@ -117,7 +124,6 @@ pub(crate) struct LinkService {
     entities: Entities,
     env: Env,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
     key_verifier: Arc<KeyVerifier>,
     code_attempts: Arc<CodeAttemptLimiter>,
 }
@@ -126,7 +132,6 @@ impl LinkService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         key_verifier: &Arc<KeyVerifier>,
         code_attempts: &Arc<CodeAttemptLimiter>,
     ) -> Self {
@@ -135,41 +140,12 @@ impl LinkService {
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
             key_verifier: Arc::clone(key_verifier),
             code_attempts: Arc::clone(code_attempts),
         }
     }
 
-    /// Handles `POST devices/link`: creates a link code, or redeems another device's code.
-    ///
-    /// The caller must prove that it owns the device key. Otherwise, a briefly stolen API key would
-    /// give permanent access to copies of messages.
-    pub(crate) async fn link_device(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
-        let device = principal.device;
-        let object = JsonObject::parse(&body)?;
-        let text = |name| object.string(name).map_err(|error| vec![error]);
-        let (code, peer_data) = (text("code")?, text("keys")?.unwrap_or_default());
-        if peer_data.chars().count() > MAX_PEER_DATA_CHARS {
-            let detail = format!("must have at most {MAX_PEER_DATA_CHARS} characters");
-            return Err(vec![field_error("keys", "too_long", detail)].into());
-        }
-        let public_key = self.key_verifier.verify_key_ownership(&device, &object).await?;
-        let party = LinkParty { device, public_key, peer_data: peer_data.into() };
-        match code {
-            Some(code) => {
-                self.code_attempts.check(ctx, &party.device)?;
-                self.redeem_link_offer(party, &code).await
-            }
-            None => self.create_link_offer(party).await,
-        }
-    }
-
-    async fn create_link_offer(&self, party: LinkParty) -> Result<HttpResponse, Problem> {
+    async fn create_link_offer(&self, party: LinkParty) -> Result<LinkResponse, Problem> {
         let (mut code, mut link_id) = ([0; CODE_BYTES], [0; 8]);
         self.env.entropy.fill(&mut code);
         self.env.entropy.fill(&mut link_id);
@@ -191,15 +167,14 @@ impl LinkService {
                 store_op,
             )
             .await?;
-        let body = json!({ "success": true, "code": code, "expires_in": OFFER_TTL.as_secs() });
-        Ok(json_response(StatusCode::OK, &body))
+        Ok(LinkResponse::Offered { success: true, code, expires_in: OFFER_TTL.as_secs() })
     }
 
     async fn redeem_link_offer(
         &self,
         party: LinkParty,
         code: &str,
-    ) -> Result<HttpResponse, Problem> {
+    ) -> Result<LinkResponse, Problem> {
         let LinkParty { device, public_key, peer_data } = party;
         let deadline = self.timeout.deadline();
         let redeem_op = |txn: &mut Transaction<'_>| redeem(txn, &device);
@@ -234,22 +209,7 @@ impl LinkService {
                 error => error.into(),
             });
         }
-        let name = other.device.as_str();
-        let body = json!({ "success": true, "device_id": name, "keys": other.peer_data });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
-    /// Handles `GET devices/link`: lists the devices linked to the caller.
-    pub(crate) async fn list_links(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = self.authorizer.authorize(ctx).await?.device;
-        let links = self.mutual_links(&device).await?;
-        let links = links.iter().map(|link| {
-            json!({ "device_id": link.device.as_str(), "keys": String::from_utf8_lossy(&link.peer_data) })
-        });
-        Ok(json_response(StatusCode::OK, &json!({ "links": links.collect::<Vec<_>>() })))
+        Ok(LinkResponse::Linked { success: true, device_id: other.device, keys: other.peer_data })
     }
 
     /// Returns the links between `device` and other devices of the same user. A link is included
@@ -264,25 +224,99 @@ impl LinkService {
         }
         Ok(mutual)
     }
+}
 
-    /// Handles `DELETE devices/link/{device}`: unlinks two devices, which stops copying their
-    /// messages.
-    pub(crate) async fn unlink_device(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = self.authorizer.authorize(ctx).await?.device;
-        let other = ctx.path_param("device").unwrap_or_default();
-        let other = fields::parse_device_id("device_id", other).map_err(|error| vec![error])?;
-        let deadline = self.timeout.deadline();
-        let links = self.relay.links(&device, deadline).await?;
-        for link in links.iter().filter(|link| link.device == other) {
-            self.relay.unlink(&device, link.id, deadline).await?;
-            self.relay.unlink(&other, link.id, deadline).await?;
+/// Create a link code, or link with the device that displays one.
+///
+/// The caller must prove that it owns the device key. Otherwise, a briefly stolen API key would
+/// give permanent access to copies of messages. A link code is valid for 10 minutes.
+#[utoipa::path(
+    post, path = "/api/v1/devices/link", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = LinkRequest,
+    responses(
+        (status = 200, body = LinkResponse, description = "The code, or the linked device"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::LINK_INVALID,
+        codes::LINKS_FULL,
+    ),
+)]
+pub(crate) async fn link_device(
+    State(service): State<Arc<LinkService>>,
+    client: ClientContext,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<LinkResponse>, Problem> {
+    let object = JsonObject::parse(&body)?;
+    let keys = parse_peer_data(&object).map_err(|error| vec![error])?;
+    let LinkRequest { code, keys, public_key, proof } = validated!(LinkRequest {
+        code: object.text("code"),
+        keys: Ok::<_, FieldError>(keys),
+        public_key: public_key_text(&object),
+        proof: parse_proof(&object),
+    })?;
+    let device = caller.device;
+    let public_key =
+        service.key_verifier.verify_key_ownership(&device, &public_key, &proof).await?;
+    let party = LinkParty { device, public_key, peer_data: keys };
+    match code {
+        Some(code) => {
+            service.code_attempts.check(&client, &party.device)?;
+            service.redeem_link_offer(party, &code).await.map(Json)
         }
-        let body = json!({ "success": true, "device_id": other.as_str() });
-        Ok(json_response(StatusCode::OK, &body))
+        None => service.create_link_offer(party).await.map(Json),
     }
+}
+
+fn parse_peer_data(object: &JsonObject<'_>) -> Result<String, FieldError> {
+    let peer_data = object.text("keys")?.unwrap_or_default();
+    if peer_data.chars().count() > MAX_PEER_DATA_CHARS {
+        let detail = format!("must have at most {MAX_PEER_DATA_CHARS} characters");
+        return Err(field_error("keys", "too_long", detail));
+    }
+    Ok(peer_data)
+}
+
+/// List the linked devices that exchange message copies with this device.
+#[utoipa::path(
+    get, path = "/api/v1/devices/link", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = LinkList, description = "The linked devices"),
+        HeaderProblems, KeyProblems,
+    ),
+)]
+pub(crate) async fn get_links(
+    State(service): State<Arc<LinkService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<LinkList>, Problem> {
+    let links = service.mutual_links(&caller.device).await?.into_iter().map(|link| LinkedDevice {
+        device_id: link.device,
+        keys: String::from_utf8_lossy(&link.peer_data).into_owned(),
+    });
+    Ok(Json(LinkList { links: links.collect() }))
+}
+
+/// Unlink two devices, so that they no longer exchange message copies.
+#[utoipa::path(
+    delete, path = "/api/v1/devices/link/{device_id}", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, ("device_id" = DeviceId, Path, description = "The id of the other device")),
+    responses(
+        (status = 200, body = DeviceChanged, description = "The devices are not linked"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn unlink_device(
+    State(service): State<Arc<LinkService>>,
+    Authorized(caller): Authorized,
+    other: LastParam,
+) -> Result<Json<DeviceChanged>, Problem> {
+    let (device, other) = (caller.device, other.device_id("device_id")?);
+    let deadline = service.timeout.deadline();
+    let links = service.relay.links(&device, deadline).await?;
+    for link in links.iter().filter(|link| link.device == other) {
+        service.relay.unlink(&device, link.id, deadline).await?;
+        service.relay.unlink(&other, link.id, deadline).await?;
+    }
+    Ok(Json(DeviceChanged { success: true, device_id: other }))
 }
 
 #[cfg(test)]

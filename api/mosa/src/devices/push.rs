@@ -4,29 +4,34 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     Cluster, ContactChange, Env, Feature, Relay,
     entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,
 };
+use heliograph_mosa_wire::devices::{
+    self, DevicePushStatus, PushChanged, PushEndpoint, PushKeys,
+    PushSubscription::{Browser, Flat},
+};
 use heliograph_push::{
     EgressClient, EgressPolicy, InvalidSubscription, PushClient, PushError, PushSubscription,
     VapidKey,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
-use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
     codes,
     config::{MosaConfig, PushConfig},
     devices::contacts::ContactService,
-    request_checks::Authorizer,
+    request_checks::{
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
+    },
     timeout::RequestTimeout,
-    wire::fields::{FieldErrors, JsonObject, field_error},
+    wire::fields::{FieldErrors, JsonObject, field_error, validated},
 };
 
 /// Entity kind of a device's push subscription, which is stored separately from its mailbox.
@@ -56,7 +61,6 @@ pub(crate) struct PushService {
     contact: Option<String>,
     vapid_key: OnceCell<VapidKey>,
     permits: Semaphore,
-    authorizer: Arc<Authorizer>,
     contacts: Arc<ContactService>,
 }
 
@@ -64,7 +68,6 @@ impl PushService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         contacts: &Arc<ContactService>,
     ) -> Self {
         Self {
@@ -76,7 +79,6 @@ impl PushService {
             contact: config.push.contact.clone(),
             vapid_key: OnceCell::new(),
             permits: Semaphore::new(MAX_CONCURRENT_PUSHES),
-            authorizer: Arc::clone(authorizer),
             contacts: Arc::clone(contacts),
         }
     }
@@ -93,64 +95,6 @@ impl PushService {
                 "Push notifications are disabled on this gateway. Poll for messages instead.",
             )),
         }
-    }
-
-    /// Handles `GET push`: returns the VAPID public key and the device's current push endpoint.
-    pub(crate) async fn get_push_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = self.authorizer.authorize(ctx).await?.device;
-        self.require_push_enabled()?;
-        let key = self.vapid_key().await?.public_key();
-        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
-        let mut stored = self
-            .entities
-            .read(&subscription_entity(&device), self.timeout.deadline(), read)
-            .await?;
-        if stored.is_some() && self.entities.has_feature(Feature::OwnerChangeReset) {
-            // The stored push subscription may belong to a previous owner of this device id. Such a
-            // subscription is no longer used, so do not return it.
-            let info = self.relay.device(&device, self.timeout.deadline()).await?;
-            stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
-        }
-        let endpoint = stored.as_ref().map(|SubscriptionRow(subscription)| subscription.endpoint());
-        Ok(json_response(StatusCode::OK, &json!({ "push_key": key, "endpoint": endpoint })))
-    }
-
-    /// Handles `PUT push`: stores the device's subscription and enables push notifications.
-    pub(crate) async fn set_push_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (owner, body) = self.authorizer.authorize_body(ctx).await?;
-        self.require_push_enabled()?;
-        let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
-        if !self.client.is_allowed(&subscription) {
-            let detail = "must be an https:// URL on the public Internet";
-            return Err(validation_problem(field_error("endpoint", "invalid", detail)));
-        }
-        let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.put("", &SubscriptionRow(subscription.clone()));
-            Ok(())
-        };
-        let (idempotency_key, deadline) =
-            (self.entities.new_idempotency_key(), self.timeout.deadline());
-        self.entities
-            .transact(&subscription_entity(&owner.device), idempotency_key, deadline, store_op)
-            .await?;
-        self.contacts.update_contacts(&owner, ContactChange::SetPushEnabled(true)).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
-    }
-
-    /// Handles `DELETE push`: deletes the device's subscription and disables push notifications.
-    pub(crate) async fn delete_push_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let device = self.authorizer.authorize(ctx).await?.device;
-        self.disable_push(&device).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
@@ -239,27 +183,111 @@ impl PushService {
     }
 }
 
+/// Get the gateway's push key and the device's push subscription.
+#[utoipa::path(
+    get, path = "/api/v1/push", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = DevicePushStatus, description = "The key and the subscription"),
+        HeaderProblems, KeyProblems, codes::SWITCHED_OFF,
+    ),
+)]
+pub(crate) async fn get_push_key(
+    State(service): State<Arc<PushService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<DevicePushStatus>, Problem> {
+    let device = caller.device;
+    service.require_push_enabled()?;
+    let push_key = service.vapid_key().await?.public_key();
+    let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
+    let mut stored = service
+        .entities
+        .read(&subscription_entity(&device), service.timeout.deadline(), read)
+        .await?;
+    if stored.is_some() && service.entities.has_feature(Feature::OwnerChangeReset) {
+        // The stored push subscription may belong to a previous owner of this device id. Such a
+        // subscription is no longer used, so do not return it.
+        let info = service.relay.device(&device, service.timeout.deadline()).await?;
+        stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
+    }
+    let endpoint =
+        stored.as_ref().map(|SubscriptionRow(subscription)| subscription.endpoint().to_owned());
+    Ok(Json(DevicePushStatus { push_key, endpoint }))
+}
+
+/// Subscribe to push notifications for new messages.
+#[utoipa::path(
+    put, path = "/api/v1/push", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = devices::PushSubscription,
+    responses(
+        (status = 200, body = PushChanged, description = "The subscription is active"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::SWITCHED_OFF,
+    ),
+)]
+pub(crate) async fn set_push(
+    State(service): State<Arc<PushService>>,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<PushChanged>, Problem> {
+    service.require_push_enabled()?;
+    let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
+    if !service.client.is_allowed(&subscription) {
+        let detail = "must be an https:// URL on the public Internet";
+        return Err(validation_problem(field_error("endpoint", "invalid", detail)));
+    }
+    let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        txn.put("", &SubscriptionRow(subscription.clone()));
+        Ok(())
+    };
+    let (idempotency_key, deadline) =
+        (service.entities.new_idempotency_key(), service.timeout.deadline());
+    service
+        .entities
+        .transact(&subscription_entity(&caller.device), idempotency_key, deadline, store_op)
+        .await?;
+    service.contacts.update_contacts(&caller, ContactChange::SetPushEnabled(true)).await?;
+    Ok(Json(PushChanged { success: true }))
+}
+
+/// Unsubscribe from push notifications.
+#[utoipa::path(
+    delete, path = "/api/v1/push", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    responses(
+        (status = 200, body = PushChanged, description = "The subscription was removed"),
+        HeaderProblems, KeyProblems,
+    ),
+)]
+pub(crate) async fn end_push(
+    State(service): State<Arc<PushService>>,
+    Authorized(caller): Authorized,
+) -> Result<Json<PushChanged>, Problem> {
+    service.disable_push(&caller.device).await?;
+    Ok(Json(PushChanged { success: true }))
+}
+
 /// Parses a browser's `PushSubscription` JSON, or an object with top-level `endpoint`, `p256dh` and
 /// `auth` fields.
 fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Problem> {
-    let mut errors = FieldErrors::default();
-    let endpoint = errors.check(object.required_string("endpoint"));
-    let keys =
-        errors.check(object.optional::<JsonObject<'_>>("keys", "must be an object")).flatten();
-    let keys = keys.as_ref().unwrap_or(object);
-    let key = errors.check(keys.required_string("p256dh"));
-    let secret = errors.check(keys.required_string("auth"));
-    errors.finish()?;
-    let (Some(endpoint), Some(key), Some(secret)) = (endpoint, key, secret) else {
-        unreachable!("`errors.finish()` fails if any field is missing or invalid")
-    };
-    PushSubscription::new(&endpoint, &key, &secret).map_err(|error| {
+    let endpoint = object.required_string("endpoint").map(|url| PushEndpoint(url.into()));
+    let (Browser { endpoint, keys } | Flat { endpoint, keys }) =
+        validated!(Browser { endpoint: endpoint, keys: parse_keys(object) })?;
+    PushSubscription::new(&endpoint.0, &keys.p256dh, &keys.auth).map_err(|error| {
         let name = match error {
             InvalidSubscription::Endpoint => "endpoint",
             InvalidSubscription::Key => "p256dh",
             InvalidSubscription::Secret => "auth",
         };
         validation_problem(field_error(name, "invalid", error.to_string()))
+    })
+}
+
+fn parse_keys(object: &JsonObject<'_>) -> Result<PushKeys, FieldErrors> {
+    let nested = object.optional::<JsonObject<'_>>("keys", "must be an object")?;
+    let keys = nested.as_ref().unwrap_or(object);
+    validated!(PushKeys {
+        p256dh: keys.required_string("p256dh").map(String::from),
+        auth: keys.required_string("auth").map(String::from),
     })
 }
 

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use axum::{extract::State, response::IntoResponse as _};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
@@ -19,7 +20,8 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
-use heliograph_server::{BodyError, HttpResponse, Problem, RequestContext, stream_response};
+use heliograph_mosa_wire::files::FileContent;
+use heliograph_server::{BodyError, HttpResponse, Problem, stream_response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
@@ -30,7 +32,10 @@ use super::{
     rows,
 };
 use crate::{
-    codes, config::MosaConfig, devices::links::LinkService, request_checks::Authorizer,
+    codes,
+    config::MosaConfig,
+    devices::links::LinkService,
+    request_checks::{Authenticated, KeyProblems, LastParam},
     timeout::RequestTimeout,
 };
 
@@ -41,7 +46,6 @@ const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct DownloadService {
     entities: Entities,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
     links: Arc<LinkService>,
     file_store: FileStore,
 }
@@ -50,91 +54,15 @@ impl DownloadService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         links: &Arc<LinkService>,
         file_store: FileStore,
     ) -> Self {
         Self {
             entities: cluster.entities.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
             links: Arc::clone(links),
             file_store,
         }
-    }
-
-    pub(crate) async fn download_file(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let principal = self.authorizer.authenticate(ctx).await?;
-        let device = &principal.device;
-        let not_found = || {
-            Problem::from(codes::NOT_FOUND).detail(
-                "File not found for this device. It may have expired, or its upload may be \
-                     incomplete.",
-            )
-        };
-        let entity = ctx.path_param("file").and_then(rows::file_entity).ok_or_else(not_found)?;
-        let found = self
-            .entities
-            .read(&entity, self.timeout.deadline(), |txn| find_downloadable(txn, device))
-            .await?;
-        let found = match found {
-            None => self.find_file_via_link(&entity, device).await?,
-            found => found,
-        };
-        let (file, is_pending) = found.ok_or_else(not_found)?;
-        // A complete file is immutable, so it can have a strong ETag.
-        let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
-        let etag = etag.expect("hex digits form a valid header value");
-        if ctx.parts.headers.get(header::IF_NONE_MATCH).is_some_and(|value| *value == etag) {
-            let mut response = HttpResponse::new(Bytes::new().into());
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            response.headers_mut().insert(header::ETAG, etag);
-            return Ok(response);
-        }
-        let (status, range) = match parse_range(&ctx.parts.headers, &etag, file.bytes) {
-            Some(Ok(range)) => (StatusCode::PARTIAL_CONTENT, range),
-            None => (StatusCode::OK, 0..file.bytes),
-            Some(Err(RangeNotSatisfiable)) => {
-                let content_range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
-                let content_range = content_range.expect("a byte range is a valid header value");
-                return Err(Problem::from(codes::RANGE_NOT_THERE)
-                    .header(header::CONTENT_RANGE, content_range));
-            }
-        };
-        let blobs = match ctx.parts.method == Method::HEAD {
-            true => Arc::default(),
-            false => self.file_store.file_blobs(&entity, &file).await?,
-        };
-        let mut first = self.read_first_part(&entity, &blobs, &range).await?;
-        let download = Arc::new(Download {
-            store: self.file_store.clone(),
-            recipient: is_pending.then(|| device.clone()),
-            principal,
-            start: range.start,
-            entity,
-            end: AtomicU64::new(range.start),
-        });
-        // Read the file one chunk at a time, so that a slow client does not hold memory that other
-        // clients need.
-        let chunks =
-            stream::iter(split_range(blobs, range.clone())).then(move |(blob, part, end)| {
-                Arc::clone(&download).read_chunk(blob, part, end, first.take())
-            });
-        let bytes = range.end - range.start;
-        let mut response = stream_response(bytes, 2 * CHUNK_BYTES, chunks);
-        *response.status_mut() = status;
-        let headers = response.headers_mut();
-        write_file_headers(headers, &file, etag);
-        if status == StatusCode::PARTIAL_CONTENT {
-            let range = format!("bytes {}-{}/{}", range.start, range.end - 1, file.bytes);
-            let range =
-                HeaderValue::from_str(&range).expect("a byte range is a valid header value");
-            headers.insert(header::CONTENT_RANGE, range);
-        }
-        Ok(response)
     }
 
     /// Reads the first chunk of a download before the HTTP response starts, so that the server can
@@ -184,6 +112,94 @@ impl DownloadService {
         }
         Ok(None)
     }
+}
+
+/// Download a file or a byte range, as its recipient or sender.
+#[utoipa::path(
+    get, path = "/api/v1/files/{file_id}", tag = "MOSA", security(("key" = [])),
+    params(
+        ("file_id" = String, Path, description = "The id from the message that announced the file"),
+        ("Range" = Option<String>, Header, nullable = false, description = "One byte range"),
+    ),
+    responses(
+        (status = 200, body = inline(FileContent), content_type = "application/octet-stream",
+            description = "The content of the file"),
+        (status = 206, body = inline(FileContent), content_type = "application/octet-stream",
+            description = "The requested byte range"),
+        (status = 304, description = "The file matches `If-None-Match`"),
+        KeyProblems, codes::NOT_FOUND, codes::FILE_LOST, codes::RANGE_NOT_THERE,
+    ),
+)]
+pub(crate) async fn fetch_file(
+    State(service): State<Arc<DownloadService>>,
+    Authenticated(principal): Authenticated,
+    LastParam(file_id): LastParam,
+    method: Method,
+    request_headers: HeaderMap,
+) -> Result<HttpResponse, Problem> {
+    let device = &principal.device;
+    let not_found = || {
+        Problem::from(codes::NOT_FOUND).detail(
+            "File not found for this device. It may have expired, or its upload may be \
+                     incomplete.",
+        )
+    };
+    let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(not_found)?;
+    let found = service
+        .entities
+        .read(&entity, service.timeout.deadline(), |txn| find_downloadable(txn, device))
+        .await?;
+    let found = match found {
+        None => service.find_file_via_link(&entity, device).await?,
+        found => found,
+    };
+    let (file, is_pending) = found.ok_or_else(not_found)?;
+    // A complete file is immutable, so it can have a strong ETag.
+    let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
+    let etag = etag.expect("hex digits form a valid header value");
+    if request_headers.get(header::IF_NONE_MATCH).is_some_and(|value| *value == etag) {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+    }
+    let (status, range) = match parse_range(&request_headers, &etag, file.bytes) {
+        Some(Ok(range)) => (StatusCode::PARTIAL_CONTENT, range),
+        None => (StatusCode::OK, 0..file.bytes),
+        Some(Err(RangeNotSatisfiable)) => {
+            let content_range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
+            let content_range = content_range.expect("a byte range is a valid header value");
+            return Err(
+                Problem::from(codes::RANGE_NOT_THERE).header(header::CONTENT_RANGE, content_range)
+            );
+        }
+    };
+    let blobs = match method == Method::HEAD {
+        true => Arc::default(),
+        false => service.file_store.file_blobs(&entity, &file).await?,
+    };
+    let mut first = service.read_first_part(&entity, &blobs, &range).await?;
+    let download = Arc::new(Download {
+        store: service.file_store.clone(),
+        recipient: is_pending.then(|| device.clone()),
+        principal,
+        start: range.start,
+        entity,
+        end: AtomicU64::new(range.start),
+    });
+    // Read the file one chunk at a time, so that a slow client does not hold memory that other
+    // clients need.
+    let chunks = stream::iter(split_range(blobs, range.clone())).then(move |(blob, part, end)| {
+        Arc::clone(&download).read_chunk(blob, part, end, first.take())
+    });
+    let bytes = range.end - range.start;
+    let mut response = stream_response(bytes, 2 * CHUNK_BYTES, chunks);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    write_file_headers(headers, &file, etag);
+    if status == StatusCode::PARTIAL_CONTENT {
+        let range = format!("bytes {}-{}/{}", range.start, range.end - 1, file.bytes);
+        let range = HeaderValue::from_str(&range).expect("a byte range is a valid header value");
+        headers.insert(header::CONTENT_RANGE, range);
+    }
+    Ok(response)
 }
 
 /// Error for a requested byte range that is entirely outside the file.

@@ -4,13 +4,13 @@
 //! download it until it expires. A file expires sooner once all recipients have downloaded it.
 
 mod chunk_store;
-mod download;
+pub(crate) mod download;
 mod lifecycle;
 mod rows;
 mod sent_files;
 mod unaddressed;
 mod unregistered_quota;
-mod upload;
+pub(crate) mod upload;
 mod upload_matcher;
 mod usage;
 

@@ -4,15 +4,19 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     ClientPolicy, Cluster, Env, NodeInfo, Principal,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::{Value, json};
+use heliograph_mosa_wire::{
+    files::{Chunk, OutgoingFile, SentFile, UploadMetadata, UploadStatus},
+    messages::Sent,
+};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody};
+use http::{Method, StatusCode};
 
 use super::{
     lifecycle::{FileAttributes, FileError, IncomingChunk, UploadProgress, missing_chunks},
@@ -20,16 +24,15 @@ use super::{
     upload_matcher::chunked_file_id,
 };
 use crate::{
-    codes,
+    codes::{self, SendProblems},
     config::MosaConfig,
     devices::contacts::ContactService,
     files::FileStore,
-    request_checks::Authorizer,
+    request_checks::{Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
     timeout::RequestTimeout,
     wire::{
-        base64,
-        fields::{FieldErrors, JsonObject, field_error, missing_field},
-        message::parse_ttl,
+        fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
+        message::{parse_ttl, send_receipt},
     },
 };
 
@@ -73,136 +76,138 @@ impl UploadService {
         }
     }
 
-    /// Handles `POST files/send`: uploads a whole file in one request.
-    pub(crate) async fn upload_file(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_upload(ctx).await?;
-        let object = JsonObject::parse(&body)?;
-        let mut errors = FieldErrors::default();
-        let recipient = errors.check(object.device_id("recipient_id"));
-        let request = parse_upload(&object, "file_data", &self.relay.client_policy(), errors)?;
-        let recipient =
-            recipient.expect("`parse_upload` fails if the recipient is missing or invalid");
-        self.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
-        let is_new_device = principal.is_new_device(self.env.clock.wall_ms());
-        let sender = principal.device;
-        let message_id = request.message_id;
-        let id = single_upload_file_id(&self.entities, &sender, &recipient, &message_id);
-        let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
-        let chunk = IncomingChunk {
-            sender,
-            is_new_device,
-            message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
-            upload_id: message_id.as_str().to_owned(),
-            total_chunks: 1,
-            index: 0,
-            bytes: request.data.len() as u64,
-            hash: hash_chunk(&request.data),
-            attributes: FileAttributes { recipient: Some(recipient), ..request.attributes },
-        };
-        drop(body);
-        let progress = self.store_chunk(ctx, &id, chunk, request.data).await?;
-        let mut body = json!({
-            "success": true,
-            "message_id": message_id.as_str(),
-            "status": "queued",
-            "timestamp": self.env.clock.wall_ms() / 1000,
-            "file_id": id,
-        });
-        if progress.is_duplicate {
-            body["duplicate"] = Value::Bool(true);
-        }
-        Ok(json_response(StatusCode::ACCEPTED, &body))
-    }
-
-    /// Handles `POST files/chunk`: uploads one chunk of a file.
-    pub(crate) async fn upload_chunk(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_upload(ctx).await?;
-        let object = JsonObject::parse(&body)?;
-        let mut errors = FieldErrors::default();
-        let total = errors.check(parse_in_range(&object, "total_chunks", 1, MAX_CHUNKS));
-        let index =
-            errors.check(parse_in_range(&object, "chunk_index", 0, total.unwrap_or(MAX_CHUNKS)));
-        let recipient = errors.check(match object.has("recipient_id") {
-            true => object.device_id("recipient_id").map(Some),
-            false => Ok(None),
-        });
-        let is_last = errors.check(object.optional::<bool>("is_last", "must be true or false"));
-        let request = parse_upload(&object, "chunk_data", &self.relay.client_policy(), errors)?;
-        let (Some(total_chunks), Some(index), Some(recipient), Some(is_last)) =
-            (total, index, recipient, is_last)
-        else {
-            unreachable!("`errors.finish()` fails if any field is missing or invalid")
-        };
-        self.contacts.auto_approve_recipient(&principal, recipient.as_ref()).await?;
-        let is_new_device = principal.is_new_device(self.env.clock.wall_ms());
-        let sender = principal.device;
-        let upload_id = request.message_id.as_str().to_owned();
-        let id = chunked_file_id(&self.entities, &sender, &request.message_id);
-        let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
-        let chunk = IncomingChunk {
-            sender,
-            is_new_device,
-            // Use the file id as the id of the message that announces the file. The upload id
-            // cannot be used for this, because the sender may send a separate message with the
-            // upload id.
-            message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
-            upload_id,
-            total_chunks,
-            index,
-            bytes: request.data.len() as u64,
-            hash: hash_chunk(&request.data),
-            attributes: FileAttributes { recipient, ..request.attributes },
-        };
-        drop(body);
-        let progress = self.store_chunk(ctx, &id, chunk, request.data).await?;
-        if is_last == Some(true) && !progress.is_complete {
-            let op = |txn: &mut Transaction<'_>| missing_chunks(txn, total_chunks, index);
-            let missing =
-                self.entities.read(&expect_file_entity(&id), self.timeout.deadline(), op).await?;
-            return Err(Problem::from(codes::CHUNKS_MISSING).extension("missing", missing));
-        }
-        let body = json!({
-            "success": true,
-            "chunk_index": index,
-            "received_chunks": progress.received_chunks,
-            "total_chunks": total_chunks,
-            "complete": progress.is_complete,
-            "file_id": id,
-        });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
     /// Authorizes a file upload, and returns the caller and a body of at most
     /// [`MAX_UPLOAD_BODY_BYTES`].
     async fn authorize_upload(
         &self,
-        ctx: &mut RequestContext,
+        client: &ClientContext,
+        body: RequestBody,
     ) -> Result<(Principal, Bytes), Problem> {
-        self.authorizer.check_headers(ctx, MAX_UPLOAD_BODY_BYTES)?;
-        self.authorizer.authenticate(ctx).await?;
+        self.authorizer.check_headers(&Method::POST, body.headers(), MAX_UPLOAD_BODY_BYTES)?;
+        self.authorizer.authenticate(body.headers(), client).await?;
         if !self.relay.client_policy().files_enabled {
             let detail = "File transfers are disabled on this gateway. Send messages instead.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
-        self.authorizer.read_body(ctx, MAX_UPLOAD_BODY_BYTES).await
+        self.authorizer.read_body(body, MAX_UPLOAD_BODY_BYTES).await
     }
 
     async fn store_chunk(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         id: &str,
         chunk: IncomingChunk,
         data: Vec<u8>,
     ) -> Result<UploadProgress, Problem> {
-        let reservation = ctx.reserve_memory(data.len())?;
+        let reservation = client.reserve_memory(data.len())?;
         self.file_store.accept_chunk(expect_file_entity(id), chunk, data, reservation).await
     }
+}
+
+/// Send a file of up to 5 MiB in one request.
+///
+/// The recipient receives a message of the type `file`. A retry with the same `message_id` is safe.
+#[utoipa::path(
+    post, path = "/api/v1/files/send", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = OutgoingFile,
+    responses(
+        (status = 202, body = SentFile, description = "The file is on disk on a majority"),
+        HeaderProblems, KeyProblems, BodyProblems, SendProblems, codes::SWITCHED_OFF,
+        codes::FILE_GONE, codes::FILES_FULL,
+    ),
+)]
+pub(crate) async fn send_file(
+    State(service): State<Arc<UploadService>>,
+    client: ClientContext,
+    body: RequestBody,
+) -> Result<(StatusCode, Json<SentFile>), Problem> {
+    let (principal, body) = service.authorize_upload(&client, body).await?;
+    let policy = service.relay.client_policy();
+    let OutgoingFile { recipient_id: recipient, metadata, file_data: data } =
+        parse_file(&JsonObject::parse(&body)?, &policy)?;
+    service.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
+    let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
+    let sender = principal.device;
+    let message_id = metadata.message_id.clone();
+    let id = single_upload_file_id(&service.entities, &sender, &recipient, &message_id);
+    let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
+    let chunk = IncomingChunk {
+        sender,
+        is_new_device,
+        message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
+        upload_id: message_id.as_str().to_owned(),
+        total_chunks: 1,
+        index: 0,
+        bytes: data.len() as u64,
+        hash: hash_chunk(&data),
+        attributes: attributes(metadata, Some(recipient), &policy),
+    };
+    drop(body);
+    let progress = service.store_chunk(&client, &id, chunk, data).await?;
+    let receipt = send_receipt(service.env.clock.wall_ms(), progress.is_duplicate);
+    Ok((StatusCode::ACCEPTED, Json(SentFile { sent: Sent::new(message_id, receipt), file_id: id })))
+}
+
+/// Upload a chunk of a file.
+///
+/// Chunks may be sent in any order, to any node, and retried. The `chunks_missing` problem lists
+/// the indexes of the missing chunks in `missing`.
+#[utoipa::path(
+    post, path = "/api/v1/files/chunk", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = Chunk,
+    responses(
+        (status = 200, body = UploadStatus, description = "The chunk is on disk on a majority"),
+        HeaderProblems, KeyProblems, BodyProblems, SendProblems, codes::SWITCHED_OFF,
+        codes::FILE_GONE, codes::FILES_FULL, codes::CHUNKS_MISSING, codes::RECIPIENTS_MAX,
+    ),
+)]
+pub(crate) async fn send_chunk(
+    State(service): State<Arc<UploadService>>,
+    client: ClientContext,
+    body: RequestBody,
+) -> Result<Json<UploadStatus>, Problem> {
+    let (principal, body) = service.authorize_upload(&client, body).await?;
+    let policy = service.relay.client_policy();
+    let Chunk { total_chunks, chunk_index, recipient_id, is_last, metadata, chunk_data: data } =
+        parse_chunk(&JsonObject::parse(&body)?, &policy)?;
+    service.contacts.auto_approve_recipient(&principal, recipient_id.as_ref()).await?;
+    let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
+    let sender = principal.device;
+    let upload_id = metadata.message_id.as_str().to_owned();
+    let id = chunked_file_id(&service.entities, &sender, &metadata.message_id);
+    let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
+    let chunk = IncomingChunk {
+        sender,
+        is_new_device,
+        // Use the file id as the id of the message that announces the file. The upload id
+        // cannot be used for this, because the sender may send a separate message with the
+        // upload id.
+        message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
+        upload_id,
+        total_chunks,
+        index: chunk_index,
+        bytes: data.len() as u64,
+        hash: hash_chunk(&data),
+        attributes: attributes(metadata, recipient_id, &policy),
+    };
+    drop(body);
+    let progress = service.store_chunk(&client, &id, chunk, data).await?;
+    if is_last && !progress.is_complete {
+        let op = |txn: &mut Transaction<'_>| missing_chunks(txn, total_chunks, chunk_index);
+        let missing =
+            service.entities.read(&expect_file_entity(&id), service.timeout.deadline(), op).await?;
+        return Err(Problem::from(codes::CHUNKS_MISSING).extension("missing", missing));
+    }
+    Ok(Json(UploadStatus {
+        success: true,
+        chunk_index,
+        received_chunks: progress.received_chunks,
+        total_chunks,
+        complete: progress.is_complete,
+        file_id: id,
+    }))
 }
 
 fn expect_file_entity(id: &str) -> EntityId {
@@ -221,49 +226,67 @@ pub(super) fn single_upload_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// Request fields common to single-request and chunked uploads.
-struct UploadRequest {
-    message_id: MessageId,
-    data: Vec<u8>,
-    attributes: FileAttributes,
+fn parse_file(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<OutgoingFile, Problem> {
+    let file = validated!(OutgoingFile {
+        recipient_id: object.device_id("recipient_id"),
+        metadata: parse_metadata(object, policy),
+        file_data: object.base64("file_data"),
+    })?;
+    check_size(&file.file_data).map(|()| file)
 }
 
-/// Parses the JSON fields that single-request uploads and chunked uploads have in common. `errors`
-/// holds the validation errors that the caller has already found in the other fields.
-fn parse_upload(
+fn parse_chunk(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Chunk, Problem> {
+    let total_chunks = parse_in_range(object, "total_chunks", 1, MAX_CHUNKS);
+    let max_index = *total_chunks.as_ref().unwrap_or(&MAX_CHUNKS);
+    let recipient = object.has("recipient_id").then(|| object.device_id("recipient_id"));
+    let chunk = validated!(Chunk {
+        total_chunks: total_chunks,
+        chunk_index: parse_in_range(object, "chunk_index", 0, max_index),
+        recipient_id: recipient.transpose(),
+        is_last: object.flag("is_last"),
+        metadata: parse_metadata(object, policy),
+        chunk_data: object.base64("chunk_data"),
+    })?;
+    check_size(&chunk.chunk_data).map(|()| chunk)
+}
+
+fn parse_metadata(
     object: &JsonObject<'_>,
-    data: &'static str,
     policy: &ClientPolicy,
-    mut errors: FieldErrors,
-) -> Result<UploadRequest, Problem> {
-    let message_id = object
-        .message_id("message_id")
-        .and_then(|id| id.ok_or_else(|| missing_field("message_id")));
-    let message_id = errors.check(message_id);
-    let name = errors.check(parse_short_text(object, "file_name"));
-    let mime = errors.check(parse_short_text(object, "mime_type"));
-    let priority = errors.check(object.lenient_priority("priority"));
-    let ttl = errors.check(parse_ttl(object, policy.max_ttl));
-    let wants_receipt = errors.check(object.optional("receipt", "must be true or false"));
-    let data = errors.check(object.required_string(data).and_then(|text| {
-        base64::decode(&text).map_err(|error| field_error(data, "invalid", error.to_string()))
-    }));
-    errors.finish()?;
-    let (Some(message_id), Some(name), Some(mime), Some(priority), Some(ttl), Some(data)) =
-        (message_id, name, mime, priority, ttl, data)
-    else {
-        unreachable!("`errors.finish()` fails if any field is missing or invalid")
-    };
+) -> Result<UploadMetadata, FieldErrors> {
+    validated!(UploadMetadata {
+        message_id: object.message_id("message_id"),
+        file_name: parse_short_text(object, "file_name"),
+        mime_type: parse_short_text(object, "mime_type"),
+        priority: object.lenient_priority("priority"),
+        ttl: parse_ttl(object, policy.max_ttl),
+        receipt: object.flag("receipt"),
+    })
+}
+
+fn check_size(data: &[u8]) -> Result<(), Problem> {
     if data.len() > MAX_UPLOAD_BYTES {
         let detail = format!(
             "Send at most {MAX_UPLOAD_BYTES} bytes per request. Upload larger files in chunks."
         );
         return Err(Problem::from(codes::CONTENT_TOO_LARGE).detail(detail));
     }
-    let ttl = ttl.unwrap_or(policy.default_ttl);
-    let wants_receipt = wants_receipt.flatten().unwrap_or_default();
-    let attributes = FileAttributes { recipient: None, name, mime, priority, ttl, wants_receipt };
-    Ok(UploadRequest { message_id, data, attributes })
+    Ok(())
+}
+
+fn attributes(
+    metadata: UploadMetadata,
+    recipient: Option<DeviceId>,
+    policy: &ClientPolicy,
+) -> FileAttributes {
+    FileAttributes {
+        recipient,
+        name: metadata.file_name,
+        mime: metadata.mime_type,
+        priority: metadata.priority,
+        ttl: metadata.ttl.unwrap_or(policy.default_ttl),
+        wants_receipt: metadata.receipt,
+    }
 }
 
 fn parse_short_text(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{Cluster, Env, NewMessage, Principal, model::MessageId};
+use heliograph_cluster_api::{Cluster, Env, NewMessage, Principal};
 
 use crate::{
     files::UploadMatcher,
@@ -25,27 +25,24 @@ impl MessageBuilder {
     }
 
     /// Converts a client's send request into the message that the cluster stores.
-    pub(crate) fn build(
-        &self,
-        sender: &Principal,
-        message_id: MessageId,
-        request: MessageRequest,
-    ) -> NewMessage {
-        self.upload_matcher.on_message_sent(&sender.device, (&message_id, &request.recipient));
+    pub(crate) fn build(&self, sender: &Principal, request: MessageRequest) -> NewMessage {
+        let MessageRequest { message, extra_fields } = request;
+        self.upload_matcher
+            .on_message_sent(&sender.device, (&message.message_id, &message.recipient));
         let mut metadata = MessageMetadata::default();
-        if !request.extra_fields.is_empty() {
-            metadata.extra_fields = request.extra_fields.into();
+        if !extra_fields.is_empty() {
+            metadata.extra_fields = extra_fields.into();
         }
-        let (content, metadata_bytes) = metadata.prepend_to(request.content);
-        let receipt = request.wants_receipt.then(|| metadata::build_receipts(&message_id));
+        let (content, metadata_bytes) = metadata.prepend_to(message.content);
+        let receipt = message.request_report.then(|| metadata::build_receipts(&message.message_id));
         NewMessage {
             sender: sender.device.clone(),
             is_new_device: sender.is_new_device(self.env.clock.wall_ms()),
             auto_approves_contacts: sender.auto_approves_contacts,
-            recipient: request.recipient,
-            message_id,
-            priority: request.priority,
-            ttl: request.ttl,
+            recipient: message.recipient,
+            message_id: message.message_id,
+            priority: message.priority,
+            ttl: message.ttl,
             content,
             metadata_bytes,
             receipt,

@@ -2,29 +2,38 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::{
+    extract::{RawQuery, State},
+    response::Response,
+};
 use heliograph_cluster_api::{
     Cluster, FetchOptions, MessageRef, MessageStatus, Relay, RelayError,
     model::{DeviceId, Message, Priority},
 };
+use heliograph_mosa_wire::messages::{
+    self, Acknowledged, Acknowledgement, DeliveryStatus, OutgoingMessage, Sent,
+};
 use heliograph_server::{
-    DrainController, FieldError, HttpResponse, LimitPolicy, Problem, RequestContext,
-    bytes_response, json_response,
+    ClientContext, DrainController, FieldError, Json, LimitPolicy, Problem, bytes_response,
 };
 use http::{HeaderValue, StatusCode, header};
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    codes,
+    codes::{self, SendProblems},
     config::MosaConfig,
     files::SentFiles,
     messages::{builder::MessageBuilder, cursor::Cursor},
     public_urls::{PublicUrlCache, PublicUrls},
-    request_checks::Authorizer,
+    request_checks::{
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
+    },
     timeout::RequestTimeout,
     wire::{
-        fields::{self, FieldErrors, JsonObject, field_error, missing_field, parse_priority},
-        message::{MessageRequest, parse_acknowledgement, write_message},
+        fields::{
+            self, FieldErrors, JsonObject, field_error, missing_field, parse_priority, validated,
+        },
+        message::{MessageRequest, parse_acknowledgement, send_receipt, write_message},
     },
 };
 
@@ -46,7 +55,6 @@ const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct MessageService {
     relay: Arc<dyn Relay>,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
     public_urls: Arc<PublicUrlCache>,
     sent_files: Arc<SentFiles>,
     message_builder: Arc<MessageBuilder>,
@@ -57,7 +65,6 @@ impl MessageService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         public_urls: &Arc<PublicUrlCache>,
         sent_files: &Arc<SentFiles>,
         message_builder: &Arc<MessageBuilder>,
@@ -66,37 +73,11 @@ impl MessageService {
         Self {
             relay: Arc::clone(&cluster.relay),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
             public_urls: Arc::clone(public_urls),
             sent_files: Arc::clone(sent_files),
             message_builder: Arc::clone(message_builder),
             drain: Arc::clone(drain),
         }
-    }
-
-    pub(crate) async fn send_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (sender, body) = self.authorizer.authorize_body(ctx).await?;
-        let object = JsonObject::parse(&body)?;
-        let request = MessageRequest::parse(&object, &self.relay.client_policy())?;
-        let Some(message_id) = request.message_id.clone() else {
-            return Err(vec![missing_field("message_id")].into());
-        };
-        let message = self.message_builder.build(&sender, message_id.clone(), request);
-        let result = self.relay.send(message, self.timeout.deadline()).await;
-        let accepted = result.map_err(|error| self.send_error_to_problem(error))?;
-        let mut body = json!({
-            "success": true,
-            "message_id": message_id.as_str(),
-            "status": "queued",
-            "timestamp": accepted.accepted_ms / 1000,
-        });
-        if accepted.duplicate {
-            body["duplicate"] = Value::Bool(true);
-        }
-        Ok(json_response(StatusCode::ACCEPTED, &body))
     }
 
     /// Converts a send error into an API problem that identifies the exceeded quota, if any.
@@ -108,45 +89,6 @@ impl MessageService {
             _ => return error.into(),
         };
         Problem::from(error).limit_exceeded(LimitPolicy { name, quota, window_secs: None })
-    }
-
-    pub(crate) async fn receive_messages(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let principal = self.authorizer.authorize(ctx).await?;
-        let device = principal.device.clone();
-        let Some(user) = ctx.path_param("user") else {
-            return Err(
-                vec![field_error("userId", "invalid", "must be percent-encoded UTF-8")].into()
-            );
-        };
-        let user = fields::parse_device_id("userId", user).map_err(|error| vec![error])?;
-        if user != device {
-            return Err(codes::FORBIDDEN.into());
-        }
-        let (mut options, cursor) = parse_receive_query(ctx.parts.uri.query().unwrap_or(""))?;
-        let poll = self.drain.long_poll(options.wait);
-        options.wait = poll.wait;
-        let is_long_poll = !options.wait.is_zero();
-        let deadline = Instant::now() + options.wait + self.timeout.0;
-        let messages = tokio::select! {
-            // Check the branches in order, so that fetched messages are returned even if the long
-            // poll is cancelled at the same moment.
-            biased;
-            messages = self.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
-            () = poll.cancelled(), if is_long_poll => Vec::new(),
-            () = ctx.eviction_requested(), if is_long_poll => {
-                ctx.response_headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-                Vec::new()
-            }
-        };
-        if is_long_poll && !messages.is_empty() {
-            // The API key may have been revoked during the long poll.
-            self.relay.verify_principal(&principal, self.timeout.deadline()).await?;
-        }
-        let body = write_messages(&messages, cursor, &device, &self.public_urls.get(&ctx.origin()));
-        Ok(bytes_response(StatusCode::OK, "application/json", body))
     }
 
     /// Fetches the pending messages that are newer than the client's cursor.
@@ -184,76 +126,201 @@ impl MessageService {
             }
         }
     }
-
-    pub(crate) async fn acknowledge_messages(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
-        let device = principal.device;
-        let items = parse_acknowledgement(&JsonObject::parse(&body)?)?;
-        let acknowledged = if items.is_empty() {
-            0
-        } else {
-            self.relay.acknowledge(&device, items, self.timeout.deadline()).await?
-        };
-        let body = json!({ "success": true, "acknowledged": acknowledged });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
-    /// Returns the delivery status of a message that the caller sent.
-    pub(crate) async fn get_message_status(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let message = self.parse_message_ref(ctx).await?;
-        let status =
-            match self.relay.message_status(message.clone(), self.timeout.deadline()).await? {
-                None => self.sent_files.file_status(&message).await?,
-                status => status,
-            };
-        status_response(ctx, status)
-    }
-
-    /// Cancels a message that has not been delivered yet. Also cancels any undelivered file that
-    /// has the same id as the message.
-    pub(crate) async fn cancel_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let message = self.parse_message_ref(ctx).await?;
-        let status = self.relay.cancel(message.clone(), self.timeout.deadline()).await?;
-        let file_status = self.sent_files.cancel_file(&message).await?;
-        status_response(ctx, status.or(file_status))
-    }
-
-    /// Authorizes the request and parses the message id and recipient from its URL.
-    async fn parse_message_ref(&self, ctx: &mut RequestContext) -> Result<MessageRef, Problem> {
-        let sender = self.authorizer.authorize(ctx).await?.device;
-        let mut errors = FieldErrors::default();
-        let message_id = ctx.path_param("message").unwrap_or_default();
-        let message_id = errors.check(fields::parse_message_id("message_id", message_id));
-        let query = ctx.parts.uri.query().unwrap_or("");
-        let mut query = form_urlencoded::parse(query.as_bytes());
-        let recipient = query.find(|(name, _)| name == "recipient_id");
-        let recipient = recipient.ok_or_else(|| missing_field("recipient_id"));
-        let recipient = recipient.and_then(|(_, id)| fields::parse_device_id("recipient_id", &id));
-        let recipient = errors.check(recipient);
-        errors.finish()?;
-        let (Some(message_id), Some(recipient)) = (message_id, recipient) else {
-            unreachable!("`errors.finish()` fails if any field is missing or invalid")
-        };
-        Ok(MessageRef { sender, recipient, message_id })
-    }
 }
 
-fn status_response(
-    ctx: &RequestContext,
+/// Send a message.
+///
+/// A retry with the same `message_id` is safe.
+#[utoipa::path(
+    post, path = "/api/v1/messages/send", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = OutgoingMessage,
+    responses(
+        (status = 202, body = Sent, description = "The message is on disk on a majority of replicas"),
+        HeaderProblems, KeyProblems, BodyProblems, SendProblems,
+    ),
+)]
+pub(crate) async fn send_message(
+    State(service): State<Arc<MessageService>>,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<(StatusCode, Json<Sent>), Problem> {
+    let object = JsonObject::parse(&body)?;
+    let request = MessageRequest::parse(&object, &service.relay.client_policy())?;
+    if !object.has("message_id") {
+        return Err(vec![missing_field("message_id")].into());
+    }
+    let message_id = request.message.message_id.clone();
+    let message = service.message_builder.build(&caller, request);
+    let result = service.relay.send(message, service.timeout.deadline()).await;
+    let accepted = result.map_err(|error| service.send_error_to_problem(error))?;
+    let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
+    Ok((StatusCode::ACCEPTED, Json(Sent::new(message_id, receipt))))
+}
+
+/// List pending messages without removing them.
+///
+/// The messages are ordered by descending priority, and then from oldest to newest.
+#[utoipa::path(
+    get, path = "/api/v1/messages/receive/{userId}", tag = "MOSA", security(("key" = [])),
+    params(
+        Timestamp,
+        ("userId" = DeviceId, Path, description = "The id of the authenticated device"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000,
+            description = "Maximum number of messages to return. The default is 100."),
+        ("wait" = Option<u32>, Query, maximum = 60,
+            description = "Maximum time to wait for a message, in seconds. The default is 0."),
+        ("after" = Option<String>, Query,
+            pattern = "^((low|normal|high|urgent|[0-3]):|([0-9]{1,19}[.]){4})[0-9]{1,19}$",
+            description = "Where to resume. Pass the `mailbox_cursor` of the last message or the \
+                id of the last event, starting with 0.0.0.0.0. To page through pending messages, \
+                pass priority:seq."),
+    ),
+    responses(
+        (status = 200, body = Vec<messages::Message>, description = "The pending messages"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED, codes::FORBIDDEN,
+    ),
+)]
+pub(crate) async fn receive_messages(
+    State(service): State<Arc<MessageService>>,
+    Authorized(caller): Authorized,
+    client: ClientContext,
+    user: LastParam,
+    RawQuery(query): RawQuery,
+) -> Result<Response, Problem> {
+    let device = caller.device.clone();
+    if user.device_id("userId")? != device {
+        return Err(codes::FORBIDDEN.into());
+    }
+    let (mut options, cursor) = parse_receive_query(&query.unwrap_or_default())?;
+    let poll = service.drain.long_poll(options.wait);
+    options.wait = poll.wait;
+    let is_long_poll = !options.wait.is_zero();
+    let deadline = Instant::now() + options.wait + service.timeout.0;
+    let messages = tokio::select! {
+        // Check the branches in order, so that fetched messages are returned even if the long
+        // poll is cancelled at the same moment.
+        biased;
+        messages = service.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
+        () = poll.cancelled(), if is_long_poll => Vec::new(),
+        () = client.eviction_requested(), if is_long_poll => {
+            let close = HeaderValue::from_static("close");
+            client.response_headers().insert(header::CONNECTION, close);
+            Vec::new()
+        }
+    };
+    if is_long_poll && !messages.is_empty() {
+        // The API key may have been revoked during the long poll.
+        service.relay.verify_principal(&caller, service.timeout.deadline()).await?;
+    }
+    let body =
+        write_messages(&messages, cursor, &device, &service.public_urls.get(client.origin()));
+    Ok(bytes_response(StatusCode::OK, "application/json", body))
+}
+
+/// Acknowledge received messages, so that the gateway deletes them.
+#[utoipa::path(
+    post, path = "/api/v1/messages/acknowledge", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = Acknowledgement,
+    responses(
+        (status = 200, body = Acknowledged, description = "The messages are deleted"),
+        HeaderProblems, KeyProblems, BodyProblems,
+    ),
+)]
+pub(crate) async fn acknowledge_messages(
+    State(service): State<Arc<MessageService>>,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<Acknowledged>, Problem> {
+    let items = parse_acknowledgement(&JsonObject::parse(&body)?)?;
+    let acknowledged = if items.is_empty() {
+        0
+    } else {
+        service.relay.acknowledge(&caller.device, items, service.timeout.deadline()).await?
+    };
+    Ok(Json(Acknowledged { success: true, acknowledged }))
+}
+
+/// Get the delivery status of a sent message.
+#[utoipa::path(
+    get, path = "/api/v1/messages/{message_id}/status", tag = "MOSA", security(("key" = [])),
+    params(
+        Timestamp,
+        ("message_id" = String, Path, format = "id", min_length = 1, max_length = 128,
+            description = "The id that the sender gave the message"),
+        ("recipient_id" = DeviceId, Query, description = "The id of the recipient"),
+    ),
+    responses(
+        (status = 200, body = DeliveryStatus, description = "The current status"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED, codes::MESSAGE_UNKNOWN,
+    ),
+)]
+pub(crate) async fn get_message_status(
+    State(service): State<Arc<MessageService>>,
+    Authorized(caller): Authorized,
+    id: LastParam,
+    RawQuery(query): RawQuery,
+) -> Result<Json<DeliveryStatus>, Problem> {
+    let message = parse_message_ref(caller.device, &id, query.as_deref())?;
+    let status =
+        match service.relay.message_status(message.clone(), service.timeout.deadline()).await? {
+            None => service.sent_files.file_status(&message).await?,
+            status => status,
+        };
+    delivery_status(message, status)
+}
+
+/// Cancel a message that has not been delivered yet.
+///
+/// Also cancels an undelivered file with the same id. The resulting status is `cancelled` if the
+/// request arrived before delivery.
+#[utoipa::path(
+    delete, path = "/api/v1/messages/{message_id}", tag = "MOSA", security(("key" = [])),
+    params(
+        Timestamp,
+        ("message_id" = String, Path, format = "id", min_length = 1, max_length = 128,
+            description = "The id that the sender gave the message"),
+        ("recipient_id" = DeviceId, Query, description = "The id of the recipient"),
+    ),
+    responses(
+        (status = 200, body = DeliveryStatus, description = "The resulting status"),
+        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED, codes::MESSAGE_UNKNOWN,
+    ),
+)]
+pub(crate) async fn cancel_message(
+    State(service): State<Arc<MessageService>>,
+    Authorized(caller): Authorized,
+    id: LastParam,
+    RawQuery(query): RawQuery,
+) -> Result<Json<DeliveryStatus>, Problem> {
+    let message = parse_message_ref(caller.device, &id, query.as_deref())?;
+    let status = service.relay.cancel(message.clone(), service.timeout.deadline()).await?;
+    let file_status = service.sent_files.cancel_file(&message).await?;
+    delivery_status(message, status.or(file_status))
+}
+
+/// Parses the message id and the recipient from a request's URL.
+fn parse_message_ref(
+    sender: DeviceId,
+    id: &LastParam,
+    query: Option<&str>,
+) -> Result<MessageRef, Problem> {
+    let mut query = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    let recipient = query.find(|(name, _)| name == "recipient_id");
+    Ok(validated!(MessageRef {
+        sender: Ok::<_, FieldError>(sender),
+        message_id: id.text("message_id").and_then(|id| fields::parse_message_id("message_id", id)),
+        recipient: recipient
+            .ok_or_else(|| missing_field("recipient_id"))
+            .and_then(|(_, id)| fields::parse_device_id("recipient_id", &id)),
+    })?)
+}
+
+fn delivery_status(
+    message: MessageRef,
     status: Option<MessageStatus>,
-) -> Result<HttpResponse, Problem> {
+) -> Result<Json<DeliveryStatus>, Problem> {
     let status = status.ok_or(codes::MESSAGE_UNKNOWN)?;
-    let body = json!({ "message_id": ctx.path_param("message"), "status": status });
-    Ok(json_response(StatusCode::OK, &body))
+    Ok(Json(DeliveryStatus { message_id: message.message_id, status }))
 }
 
 fn write_messages(

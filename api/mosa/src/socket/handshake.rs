@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use heliograph_cluster_api::{
     AckPolicy, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
 };
+use heliograph_mosa_wire::frames::ControlFrame;
 use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};
 use heliograph_websocket::{
     Protocol, SendBuffer,
@@ -140,16 +141,13 @@ impl DeviceProtocol {
         options: &AuthOptions,
         out: &mut SendBuffer,
     ) {
-        let ack = match options.ack_mode {
-            AckPolicy::Pong => "pong",
-            AckPolicy::Explicit => "explicit",
+        let frame = ControlFrame::AuthSuccess {
+            device_id: Some(identity.0.device.clone()),
+            ack: options.ack_mode,
+            server_time: self.service.env.clock.wall_ms() / 1000,
+            resumed: identity.1 == AuthMethod::Ticket,
         };
-        let server_time = self.service.env.clock.wall_ms() / 1000;
-        send_frame(
-            out,
-            self.is_msgpack,
-            &frames::auth_success(&identity.0.device, ack, server_time, identity.1),
-        );
+        send_frame(out, self.is_msgpack, &frame.to_json());
         let service = Arc::clone(&self.service);
         let AuthOptions { ack_mode, received } = options;
         let connection = ConnectionActor::new(

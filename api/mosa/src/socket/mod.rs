@@ -7,7 +7,7 @@ mod handshake;
 mod msgpack;
 mod send_queue;
 mod shared;
-mod sse;
+pub(crate) mod sse;
 
 use std::sync::Arc;
 

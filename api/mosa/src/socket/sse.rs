@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_cluster_api::{
@@ -16,9 +17,10 @@ use heliograph_cluster_api::{
     model::{Message, Priority},
 };
 use heliograph_server::{
-    BodyError, DrainController, HttpResponse, MemoryBudget, Problem, RequestContext,
-    metrics::GaugeGuard, sse_response,
+    BodyError, ClientContext, DrainController, HttpResponse, MemoryBudget, metrics::GaugeGuard,
+    sse_response,
 };
+use http::HeaderMap;
 use tokio::time::{Interval, interval};
 
 use super::{
@@ -30,7 +32,7 @@ use crate::{
     messages::cursor::Cursor,
     metrics::{self, CONNECTED_DEVICES},
     public_urls::{PublicUrlCache, PublicUrls},
-    request_checks::Authorizer,
+    request_checks::{Authenticated, KeyProblems},
     wire::message::write_message,
 };
 
@@ -41,7 +43,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 pub(crate) struct SseService {
     relay: Arc<dyn Messaging>,
     socket: SocketConfig,
-    authorizer: Arc<Authorizer>,
     public_urls: Arc<PublicUrlCache>,
     drain: Arc<DrainController>,
 }
@@ -50,33 +51,42 @@ impl SseService {
     pub(crate) fn new(
         cluster: &Cluster,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         public_urls: &Arc<PublicUrlCache>,
         drain: &Arc<DrainController>,
     ) -> Self {
         Self {
             relay: cluster.relay.clone(),
             socket: config.socket.clone(),
-            authorizer: Arc::clone(authorizer),
             public_urls: Arc::clone(public_urls),
             drain: Arc::clone(drain),
         }
     }
+}
 
-    pub(crate) async fn stream_messages(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let principal = self.authorizer.authenticate(ctx).await?;
-        let last_event_id = ctx
-            .parts
-            .headers
-            .get("last-event-id")
-            .and_then(|last_event_id| last_event_id.to_str().ok());
-        let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
-        let urls = self.public_urls.get(&ctx.origin());
-        Ok(sse_response(EventStream::new(self, ctx.budget(), principal, cursor, urls)))
-    }
+/// Stream messages as Server-Sent Events, for networks that block WebSocket.
+///
+/// The `data` of each event is the same frame that `/ws` would send.
+#[utoipa::path(
+    get, path = "/api/v1/messages/stream", tag = "MOSA", security(("key" = [])),
+    params(
+        ("Last-Event-ID" = Option<String>, Header, nullable = false,
+            description = "The id of the last event that the device received"),
+    ),
+    responses(
+        (status = 200, content_type = "text/event-stream", description = "An endless event stream"),
+        KeyProblems,
+    ),
+)]
+pub(crate) async fn stream_messages(
+    State(service): State<Arc<SseService>>,
+    Authenticated(caller): Authenticated,
+    client: ClientContext,
+    headers: HeaderMap,
+) -> HttpResponse {
+    let last_event_id = headers.get("last-event-id").and_then(|id| id.to_str().ok());
+    let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
+    let urls = service.public_urls.get(client.origin());
+    sse_response(EventStream::new(&service, client.budget(), caller, cursor, urls))
 }
 
 struct EventStream {

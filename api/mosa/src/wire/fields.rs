@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use heliograph_server::{FieldError, Problem, exact_integer};
 
-use crate::codes;
+use crate::{codes, wire::base64};
 
 /// Last segment of the URL path `contacts/policy`. That route sets which senders a device accepts
 /// by default. In all other `contacts/…` paths, the last segment is a device id.
@@ -127,9 +127,36 @@ impl<'a> JsonObject<'a> {
         parse_device_id(name, &self.required_string(name)?)
     }
 
-    /// Parses an optional message id field.
-    pub(crate) fn message_id(&self, name: &'static str) -> Result<Option<MessageId>, FieldError> {
-        self.string(name)?.map(|text| parse_message_id(name, &text)).transpose()
+    /// Parses a required message id field.
+    pub(crate) fn message_id(&self, name: &'static str) -> Result<MessageId, FieldError> {
+        parse_message_id(name, &self.required_string(name)?)
+    }
+
+    /// Parses an optional string field into an owned value.
+    pub(crate) fn text(&self, name: &'static str) -> Result<Option<String>, FieldError> {
+        self.optional(name, "must be a string")
+    }
+
+    /// Parses a Boolean field that defaults to `false`.
+    pub(crate) fn flag(&self, name: &'static str) -> Result<bool, FieldError> {
+        Ok(self.optional(name, "must be true or false")?.unwrap_or_default())
+    }
+
+    /// Parses a required Base64 field.
+    pub(crate) fn base64(&self, name: &'static str) -> Result<Vec<u8>, FieldError> {
+        base64::decode(&self.required_string(name)?)
+            .map_err(|error| field_error(name, "invalid", error.to_string()))
+    }
+
+    /// Parses a required string field that must name a variant of the enum `T`.
+    pub(crate) fn choice<T: Deserialize<'a>>(
+        &self,
+        name: &'static str,
+        expected: &'static str,
+    ) -> Result<T, FieldError> {
+        self.required_string(name)?;
+        let value = self.optional(name, expected).ok().flatten();
+        value.ok_or_else(|| field_error(name, "unknown_value", expected))
     }
 
     /// Parses a message priority given as a name, a number or a numeric string. Rejects any value
@@ -187,6 +214,13 @@ pub(crate) fn parse_device_id(name: &'static str, text: &str) -> Result<DeviceId
     DeviceId::new(text).map_err(|error| id_error(name, error))
 }
 
+/// Parses the `device` field of an admin request. As with any other invalid field of such a
+/// request, the error is `bad_json`.
+pub(crate) fn parse_admin_device(text: &str) -> Result<DeviceId, Problem> {
+    DeviceId::new(text)
+        .map_err(|error| Problem::from(codes::BAD_JSON).detail(format!("`device` {error}.")))
+}
+
 /// Parses a message id chosen by a sender, and reports errors against the field `name`.
 pub(crate) fn parse_message_id(name: &'static str, text: &str) -> Result<MessageId, FieldError> {
     // The mailbox may append a suffix to a message id to make the id unique. To leave room for that
@@ -228,14 +262,42 @@ pub(crate) fn missing_field(name: &'static str) -> FieldError {
     field_error(name, "missing", "is required")
 }
 
+/// Builds a struct from one `Result` per field. Fails with the errors of all invalid fields, which
+/// a derived `Deserialize` cannot do because it stops at the first error.
+macro_rules! validated {
+    ($type:ident { $($field:ident: $result:expr),+ $(,)? }) => {
+        match ($($result,)+) {
+            ($(Ok($field),)+) => Ok($type { $($field),+ }),
+            ($($field,)+) => {
+                let mut errors = $crate::wire::fields::FieldErrors::default();
+                $(errors.check($field);)+
+                Err(errors)
+            }
+        }
+    };
+}
+pub(crate) use validated;
+
 /// Collects validation errors, so that one response can report all invalid fields.
 #[derive(Debug, Default)]
 pub(crate) struct FieldErrors(Vec<FieldError>);
 
+impl From<FieldError> for FieldErrors {
+    fn from(error: FieldError) -> Self {
+        Self(vec![error])
+    }
+}
+
+impl From<FieldErrors> for Problem {
+    fn from(errors: FieldErrors) -> Self {
+        errors.0.into()
+    }
+}
+
 impl FieldErrors {
     /// Returns the value, or records the error and returns `None`.
-    pub(crate) fn check<T>(&mut self, result: Result<T, FieldError>) -> Option<T> {
-        result.map_err(|error| self.0.push(error)).ok()
+    pub(crate) fn check<T>(&mut self, result: Result<T, impl Into<Self>>) -> Option<T> {
+        result.map_err(|errors| self.0.extend(errors.into().0)).ok()
     }
 
     /// Records a validation error.

@@ -7,6 +7,7 @@ use heliograph_cluster_api::{
     AckItem, ClientPolicy,
     model::{DeviceId, Message, MessageId, Priority},
 };
+use heliograph_mosa_wire::messages::{OutgoingMessage, SendReceipt};
 use heliograph_server::{FieldError, Problem};
 use serde_json::value::RawValue;
 
@@ -15,7 +16,10 @@ use crate::{
     public_urls::PublicUrls,
     wire::{
         base64,
-        fields::{FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id},
+        fields::{
+            FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id,
+            validated,
+        },
         metadata,
     },
 };
@@ -27,56 +31,41 @@ pub(crate) const MAX_ACK_ITEMS: usize = 1_000;
 /// A client's validated request to send a message.
 #[derive(Debug)]
 pub(crate) struct MessageRequest {
-    pub(crate) recipient: DeviceId,
-    /// Message id chosen by the client, or `None` if the gateway should generate one.
-    pub(crate) message_id: Option<MessageId>,
-    pub(crate) priority: Priority,
-    pub(crate) ttl: Option<Duration>,
-    pub(crate) content: Bytes,
-    /// Whether the sender requested a delivery receipt.
-    pub(crate) wants_receipt: bool,
+    pub(crate) message: OutgoingMessage,
     /// Unknown fields to pass through to the recipient, as the members of a JSON object.
     pub(crate) extra_fields: String,
 }
 
 impl MessageRequest {
-    /// Parses a send request and validates every field against the client policy.
+    /// Parses a send request and validates every field against the client policy. Generates a
+    /// message id if the request has none.
     pub(crate) fn parse(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Self, Problem> {
-        let mut errors = FieldErrors::default();
-        let recipient = errors.check(object.device_id("recipient_id"));
-        let message_id = errors.check(object.message_id("message_id"));
-        let priority = errors.check(object.lenient_priority("priority"));
-        let ttl = errors.check(parse_ttl(object, policy.max_ttl));
-        let wants_receipt = errors.check(object.optional("receipt", "must be true or false"));
-        let content = match parse_content(object, policy.max_content_bytes) {
-            Ok(content) => Some(content),
-            Err(ContentError::Field(error)) => errors.check(Err(error)),
-            Err(ContentError::TooLarge) => return Err(content_too_large(policy)),
-        };
-        errors.finish()?;
-        let extra_fields = collect_extra_fields(object);
-        let fits = content.as_ref().is_none_or(|content| {
-            content.len().saturating_add(extra_fields.len()) <= policy.max_content_bytes
-        });
-        if !fits {
+        let content = parse_content(object);
+        if content.as_ref().is_ok_and(|content| content.len() > policy.max_content_bytes) {
             return Err(content_too_large(policy));
         }
-        let wants_receipt = wants_receipt.flatten().unwrap_or_default();
-        match (recipient, message_id, priority, ttl, content) {
-            (Some(recipient), Some(message_id), Some(priority), Some(ttl), Some(content)) => {
-                Ok(Self {
-                    recipient,
-                    message_id,
-                    priority,
-                    ttl,
-                    content,
-                    wants_receipt,
-                    extra_fields,
-                })
-            }
-            _ => unreachable!("`errors.finish()` fails if any field is missing or invalid"),
+        let message = validated!(OutgoingMessage {
+            recipient: object.device_id("recipient_id"),
+            message_id: match object.has("message_id") {
+                true => object.message_id("message_id"),
+                false => Ok(MessageId::random()),
+            },
+            priority: object.lenient_priority("priority"),
+            ttl: parse_ttl(object, policy.max_ttl),
+            request_report: object.flag("receipt"),
+            content: content,
+        })?;
+        let extra_fields = collect_extra_fields(object);
+        if message.content.len() + extra_fields.len() > policy.max_content_bytes {
+            return Err(content_too_large(policy));
         }
+        Ok(Self { message, extra_fields })
     }
+}
+
+/// Returns the confirmation of a message that the cluster accepted at `accepted_ms`.
+pub(crate) fn send_receipt(accepted_ms: u64, duplicate: bool) -> SendReceipt {
+    SendReceipt { timestamp: accepted_ms / 1000, duplicate }
 }
 
 fn content_too_large(policy: &ClientPolicy) -> Problem {
@@ -129,23 +118,13 @@ fn collect_extra_fields(object: &JsonObject<'_>) -> String {
     String::from_utf8(extra_fields).expect("JSON is valid UTF-8")
 }
 
-enum ContentError {
-    Field(FieldError),
-    TooLarge,
-}
-
-fn parse_content(object: &JsonObject<'_>, max_bytes: usize) -> Result<Bytes, ContentError> {
-    let text = object.required_string("content").map_err(ContentError::Field)?;
-    let content = base64::decode(&text).map_err(|error| {
-        ContentError::Field(field_error("content", "invalid", error.to_string()))
-    })?;
-    if content.is_empty() {
-        return Err(ContentError::Field(field_error("content", "invalid", "must not be empty")));
+fn parse_content(object: &JsonObject<'_>) -> Result<Bytes, FieldError> {
+    match object.base64("content")? {
+        content if content.is_empty() => {
+            Err(field_error("content", "invalid", "must not be empty"))
+        }
+        content => Ok(content.into()),
     }
-    if content.len() > max_bytes {
-        return Err(ContentError::TooLarge);
-    }
-    Ok(content.into())
 }
 
 /// Parses the optional `ttl_seconds` field, which must not exceed `max_ttl`.
@@ -236,6 +215,9 @@ pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
 
 /// Appends a message to `out` as the JSON object that its recipient receives. File links are built
 /// from `urls`.
+///
+/// The result is a [`heliograph_mosa_wire::messages::Message`]. It is written by hand because the
+/// sender's additional fields are stored as JSON text, which is copied without being parsed.
 pub(crate) fn write_message(
     out: &mut Vec<u8>,
     message: &Message,

@@ -6,9 +6,8 @@ use heliograph_client::{
     AckItem, AckMode, ApiKey, AuthMethod, Client, ClientConfig, ClientError, ClientEvent,
     DeviceKey, EphemeralKind, OutgoingMessage, ReceiveOptions, RevokeScope, send_until_accepted,
 };
-use heliograph_cluster_api::RegistrationPolicy;
 use heliograph_cluster_api::{
-    CloseReason, Push, RelayError,
+    CloseReason, Push, RegistrationPolicy, RelayError, RelayHealth,
     model::{DeviceId, Priority},
 };
 use heliograph_server::{PemSource, Security, TlsConfig};
@@ -38,8 +37,8 @@ async fn device_registers_sends_and_receives() {
     server.set_registration_policy(RegistrationPolicy::Signed);
     let client = client(&server);
     let status = client.status().await.unwrap();
-    assert_eq!((status.status.as_str(), status.version.as_str()), ("online", "1.0"));
-    assert_eq!(status.capabilities.registration, "signed");
+    assert_eq!((status.status, status.version.as_str()), (RelayHealth::Online, "1.0"));
+    assert_eq!(status.capabilities.registration, RegistrationPolicy::Signed);
 
     let alice = device("alice of/the?cliff & 100%");
     let device_key = DeviceKey::generate();

@@ -1,33 +1,48 @@
 //! Checks the OpenAPI document against the reference documentation and against real responses.
 
-use serde_json::{Value, json};
+use heliograph_mosa_wire::{frames::ControlFrame, messages::Message};
+use serde_json::{Map, Value, json};
 
 use super::support::{
     TestServer,
     http::{Response, get, post, request},
 };
 
+/// Returns `schema` with its reference resolved and the parts of an `allOf` merged into one object.
+fn resolve(spec: &Value, schema: &Value) -> Value {
+    if let Some(name) = schema["$ref"].as_str() {
+        return resolve(spec, spec.pointer(&name[1..]).unwrap());
+    }
+    let Some(parts) = schema["allOf"].as_array() else { return schema.clone() };
+    let (mut properties, mut required) = (Map::new(), Vec::new());
+    for part in parts.iter().map(|part| resolve(spec, part)) {
+        properties.extend(part["properties"].as_object().cloned().unwrap_or_default());
+        required.extend(part["required"].as_array().cloned().unwrap_or_default());
+    }
+    json!({ "type": "object", "properties": properties, "required": required })
+}
+
 /// Describes each way in which `value` violates `schema`.
 ///
 /// Supports only the subset of JSON Schema that the OpenAPI document uses.
 fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str) -> Vec<String> {
-    if let Some(name) = schema["$ref"].as_str() {
-        return schema_violations(spec, spec.pointer(&name[1..]).unwrap(), value, location);
-    }
+    let schema = &resolve(spec, schema);
     if let Some(variants) = schema["oneOf"].as_array() {
         let violations = variants.iter().map(|kind| schema_violations(spec, kind, value, location));
         // The value must match one of the `oneOf` schemas. Report the violations of the schema that
         // it matches best.
         return violations.min_by_key(Vec::len).unwrap();
     }
-    let fits = match schema["type"].as_str().unwrap() {
+    let kinds = schema["type"].as_array().cloned().unwrap_or_else(|| vec![schema["type"].clone()]);
+    let fits = kinds.iter().any(|kind| match kind.as_str().unwrap() {
+        "null" => value.is_null(),
         "object" => value.is_object(),
         "array" => value.is_array(),
         "string" => value.is_string(),
         "integer" => value.is_u64(),
         "boolean" => value.is_boolean(),
         other => panic!("{other}"),
-    };
+    });
     let mut violations = Vec::new();
     let violates_const = schema.get("const").is_some_and(|expected| expected != value);
     if !fits
@@ -59,21 +74,24 @@ fn schema_violations(spec: &Value, schema: &Value, value: &Value, location: &str
     violations
 }
 
+/// Asserts that the OpenAPI document lists the status of `response` and describes its body.
+fn assert_described(spec: &Value, method: &str, path: &str, response: &Response) {
+    let responses = &spec["paths"][path][method]["responses"];
+    assert!(responses.is_object(), "{method} {path} is missing from the OpenAPI document");
+    let kind = if response.status < 400 { "application/json" } else { "application/problem+json" };
+    let schema = &responses[response.status.to_string()]["content"][kind]["schema"];
+    assert!(schema.is_object(), "{method} {path} does not list {}", response.status);
+    let violations = schema_violations(spec, schema, &response.json(), path);
+    assert_eq!(violations, Vec::<String>::new(), "{method} {path} {}", response.status);
+}
+
 #[tokio::test]
 async fn responses_match_openapi_schemas() {
     let server = TestServer::start();
     let spec = get("/openapi.json").send(server.address).await.json();
     assert_eq!(spec["openapi"], "3.1.0");
     let check = |method: &str, path: &str, response: &Response| {
-        let responses = &spec["paths"][path][method]["responses"];
-        assert!(responses.is_object(), "{method} {path} is missing from the OpenAPI document");
-        let (described, kind) = match responses.get(response.status.to_string()) {
-            Some(described) => (described, "application/json"),
-            None => (&spec["components"]["responses"]["Problem"], "application/problem+json"),
-        };
-        let schema = &described["content"][kind]["schema"];
-        let violations = schema_violations(&spec, schema, &response.json(), path);
-        assert_eq!(violations, Vec::<String>::new(), "{method} {path} {}", response.status);
+        assert_described(&spec, method, path, response);
     };
     let (status, register) = ("/api/v1/gateway/status", "/api/v1/auth/register");
     check("get", status, &get(status).send(server.address).await);
@@ -133,6 +151,38 @@ async fn responses_match_openapi_schemas() {
     check("post", revoke, &request.send(server.address).await);
 }
 
+/// The gateway writes received messages by hand, so only this test ties them to their types.
+#[tokio::test]
+async fn every_kind_of_received_message_matches_its_type_and_schema() {
+    let server = TestServer::start();
+    let spec = get("/openapi.json").send(server.address).await.json();
+    let bob = server.relay.device("bob");
+    let file = json!({
+        "recipient_id": "bob", "message_id": "file", "file_data": "aGk=",
+        "file_name": "a.txt", "mime_type": "text/plain",
+    });
+    let text = |id, receipt| json!({ "recipient_id": "bob", "message_id": id, "content": "aGk=", "receipt": receipt });
+    for (path, body) in [
+        ("/api/v1/messages/send", text("confirmed", true)),
+        ("/api/v1/messages/acknowledge", json!({ "message_id": "confirmed" })),
+        ("/api/v1/messages/send", text("text", false)),
+        ("/api/v1/files/send", file),
+    ] {
+        assert!(post(path, &body).bearer(&bob).send(server.address).await.status < 300, "{path}");
+        // Only a message that was offered to the device can be acknowledged.
+        get("/api/v1/messages/receive/bob").bearer(&bob).send(server.address).await;
+    }
+    let received = get("/api/v1/messages/receive/bob?after=0.0.0.0.0").bearer(&bob);
+    let received = received.send(server.address).await;
+    assert_described(&spec, "get", "/api/v1/messages/receive/{userId}", &received);
+    let messages: Vec<Message> = serde_json::from_value(received.json()).unwrap();
+    assert!(
+        matches!(messages[..], [Message::Receipt(_), Message::Text(_), Message::File(_)]),
+        "{}",
+        received.json()
+    );
+}
+
 #[tokio::test]
 async fn openapi_and_reference_list_same_endpoints() {
     let server = TestServer::start();
@@ -168,9 +218,10 @@ fn reference_documents_every_frame_and_close_code() {
             reference.lines().filter(|line| line.starts_with("| ") && line.contains(needle));
         assert!(table_rows.any(|row| row.split(" | ").count() == 3), "{needle}");
     };
-    let frames = include_str!("../../src/socket/frames.rs").split("\"type\": \"").skip(1);
-    let frames = frames.map(|rest| rest.split('"').next().unwrap());
-    let frames: Vec<&str> = frames.chain(["accepted", "auth_error", "error", "message"]).collect();
+    // The error for an unknown frame type lists all known types in backticks.
+    let error = serde_json::from_str::<ControlFrame>(r#"{"type":"?"}"#).err().unwrap().to_string();
+    let frames = error.split('`').skip(3).step_by(2);
+    let frames: Vec<&str> = frames.chain(["auth_error", "detached", "error", "message"]).collect();
     assert!(frames.len() > 9, "{frames:?}");
     frames.iter().for_each(|frame| assert_documented(&format!("{{\"type\":\"{frame}\"")));
     let codes = include_str!("../../../websocket/src/codec/close_code.rs").split(" => ");

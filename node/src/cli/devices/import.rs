@@ -4,7 +4,7 @@
 use std::fs;
 
 use anyhow::Context as _;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::args::ImportArgs;
@@ -43,7 +43,7 @@ struct ImportEntry {
 }
 
 /// A line of the import file that could not be parsed or that the cluster rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct RejectedLine {
     line: u64,
     device: String,
@@ -91,12 +91,6 @@ pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
 
 fn print_report(output: OutputFormat, (imported, existing): (u64, u64), rejected: &[RejectedLine]) {
     if output == OutputFormat::Json {
-        let rejected: Vec<_> = rejected
-            .iter()
-            .map(|RejectedLine { line, device, code, detail }| {
-                json!({ "line": line, "device": device, "code": code, "detail": detail })
-            })
-            .collect();
         outln!("{}", json!({ "imported": imported, "known": existing, "refused": rejected }));
         return;
     }

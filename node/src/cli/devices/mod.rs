@@ -145,7 +145,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
         for device in &page.devices {
             match args.admin.output {
                 OutputFormat::Text => outln!("{}", format_row(device)),
-                OutputFormat::Json => outln!("{}", json!(device)),
+                OutputFormat::Json => outln!("{}", device_json(device)),
             }
         }
         count += page.devices.len();
@@ -163,7 +163,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
 async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
     let device = ClusterClient::from_args(&args.admin)?.device(&args.device).await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!(device));
+        outln!("{}", device_json(&device));
         return Ok(());
     }
     outln!("{:?} ({}): {}", args.device, device.pseudonym, state_label(&device));
@@ -240,12 +240,16 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
     };
     match args.admin.output {
         OutputFormat::Text => outln!("done: {summary}"),
-        OutputFormat::Json => {
-            let (messages, files) = (outcome.messages, outcome.files);
-            outln!("{}", json!({ "outcome": "done", "dropped": messages, "dropped_files": files }));
-        }
+        OutputFormat::Json => outln!("{}", json!(outcome)),
     }
     Ok(())
+}
+
+/// Returns a device as JSON. Unlike the API, the output always includes `quota`.
+fn device_json(device: &AdminDeviceInfo) -> serde_json::Value {
+    let mut json = json!(device);
+    json["quota"] = json!(device.quota);
+    json
 }
 
 fn format_row(device: &AdminDeviceInfo) -> String {

@@ -8,8 +8,8 @@
 //! operators, and each invitation sends its changes to that entity.
 
 mod lifecycle;
-mod routes;
+pub(crate) mod routes;
 mod rows;
 
 pub(crate) use lifecycle::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
-pub(crate) use routes::{InvitationService, presented_invitation};
+pub(crate) use routes::{InvitationService, invitation_for_token};

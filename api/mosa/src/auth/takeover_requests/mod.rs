@@ -4,7 +4,7 @@
 //! `heliograph devices approve-takeover CODE`.
 
 mod pending_list;
-mod routes;
+pub(crate) mod routes;
 
 pub(crate) use pending_list::{TakeoverListHandler, list_entity};
 pub(crate) use routes::TakeoverService;

@@ -2,29 +2,21 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     Auth, Cluster, Registration,
     entities::{Entities, Transaction},
-    model::DeviceId,
 };
-use heliograph_server::{
-    ClientAddr, HttpResponse, Problem, Rate, RateLimiter, RequestContext, json_response,
-};
-use http::StatusCode;
+use heliograph_mosa_wire::admin::{self, Done, TakeoverApproval, TakeoverList};
+use heliograph_server::{ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter};
 use metrics::gauge;
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::pending_list::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
-use crate::{codes, config::MosaConfig, metrics::TAKEOVER_REQUESTS, timeout::RequestTimeout};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ReleaseRequest {
-    code: String,
-    device: DeviceId,
-}
+use crate::{
+    codes, config::MosaConfig, metrics::TAKEOVER_REQUESTS, timeout::RequestTimeout,
+    wire::fields::parse_admin_device,
+};
 
 /// Rate limit for takeover requests per IP address, so that one client cannot flood the list and
 /// evict legitimate requests.
@@ -55,17 +47,15 @@ impl TakeoverService {
     /// the operator, who can then approve the request.
     pub(crate) async fn reject_taken_id(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         registration: &Registration,
         deadline: Instant,
     ) -> Problem {
         let problem = Problem::from(codes::DEVICE_TAKEN);
         let Ok(code) = self.release_code(registration) else { return problem };
-        let client_addr = ctx.client_addr();
-        let rate_limit = client_addr.map(|client_addr| {
-            self.takeover_limiter.acquire(&client_addr, TAKEOVER_REQUEST_RATE, Instant::now())
-        });
-        if rate_limit.is_some_and(|rate_limit| rate_limit.check().is_err()) {
+        let rate_limit =
+            self.takeover_limiter.acquire(&client.addr(), TAKEOVER_REQUEST_RATE, Instant::now());
+        if rate_limit.check().is_err() {
             return problem;
         }
         let op = |txn: &mut Transaction<'_>| {
@@ -98,49 +88,6 @@ impl TakeoverService {
         Ok(format!("{:08}", digest % 100_000_000))
     }
 
-    /// Handles an operator's approval of a request to take over a device id. Assigns the device id
-    /// to the public key of the phone that made the request.
-    pub(crate) async fn release_device(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let usage_hint = "Send {\"code\": \"…\", \"device\": \"…\"} with the release code shown on the phone \
-             and its device id.";
-        let ReleaseRequest { code, device } = ctx.json(usage_hint).await?;
-        let code: String = code.chars().filter(char::is_ascii_digit).collect();
-        let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
-        let Some(request) =
-            self.entities.read(&list_entity(), self.timeout.deadline(), find).await?
-        else {
-            let detail = "No pending request has this release code. Ask the user to register the phone \
-                 again.";
-            return Err(Problem::from(codes::NOT_FOUND).detail(detail));
-        };
-        if request.device != device {
-            let detail = "This release code belongs to a request for a different device id.";
-            return Err(Problem::from(codes::CONFLICT).detail(detail));
-        }
-        self.relay
-            .reassign_device(
-                &device,
-                request.public_key,
-                request.requested_ms,
-                self.timeout.deadline(),
-            )
-            .await?;
-        let code = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
-        self.entities
-            .transact(
-                &list_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                code,
-            )
-            .await?;
-        tracing::info!("operator approved the takeover of a device id by a new key");
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
     /// Updates the gauge of pending takeover requests.
     pub(crate) async fn update_takeover_gauge(&self) {
         if let Ok(requests) = self
@@ -151,23 +98,79 @@ impl TakeoverService {
             gauge!(TAKEOVER_REQUESTS).set(u32::try_from(requests.len()).unwrap_or(u32::MAX));
         }
     }
+}
 
-    /// Lists the pending takeover requests.
-    pub(crate) async fn list_takeover_requests(
-        &self,
-        _: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let requests = self
-            .entities
-            .read(&list_entity(), self.timeout.deadline(), pending_list::list_requests)
-            .await?;
-        let requests = requests.iter().map(|(code, request)| {
-            json!({
-                "code": format!("{}-{}", &code[..4], &code[4..]),
-                "device": request.device.as_str(),
-                "since": request.requested_ms / 1000,
-            })
-        });
-        Ok(json_response(StatusCode::OK, &json!({ "waiting": requests.collect::<Vec<_>>() })))
+/// Approve a request to take over a device id.
+///
+/// Assigns the device id to the public key of the phone that made the request.
+#[utoipa::path(
+    post, path = "/admin/v1/devices/release", tag = "Devices",
+    responses(
+        (status = 200, body = Done, description = "The phone can now register"),
+        codes::BAD_JSON, codes::DEVICE_BANNED, codes::NOT_FOUND, codes::CONFLICT,
+        codes::DEVICE_TAKEN, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn approve_takeover(
+    State(service): State<Arc<TakeoverService>>,
+    Json(approval): Json<TakeoverApproval>,
+) -> Result<Json<Done>, Problem> {
+    let device = parse_admin_device(&approval.device)?;
+    let code: String = approval.code.chars().filter(char::is_ascii_digit).collect();
+    let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
+    let Some(request) =
+        service.entities.read(&list_entity(), service.timeout.deadline(), find).await?
+    else {
+        let detail = "No pending request has this release code. Ask the user to register the phone \
+                 again.";
+        return Err(Problem::from(codes::NOT_FOUND).detail(detail));
+    };
+    if request.device != device {
+        let detail = "This release code belongs to a request for a different device id.";
+        return Err(Problem::from(codes::CONFLICT).detail(detail));
     }
+    service
+        .relay
+        .reassign_device(
+            &device,
+            request.public_key,
+            request.requested_ms,
+            service.timeout.deadline(),
+        )
+        .await?;
+    let code = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
+    service
+        .entities
+        .transact(
+            &list_entity(),
+            service.entities.new_idempotency_key(),
+            service.timeout.deadline(),
+            code,
+        )
+        .await?;
+    tracing::info!("operator approved the takeover of a device id by a new key");
+    Ok(Json(Done { outcome: "done" }))
+}
+
+/// List the pending requests to take over a device id.
+#[utoipa::path(
+    get, path = "/admin/v1/devices/waiting", tag = "Devices",
+    responses(
+        (status = 200, body = TakeoverList, description = "The pending requests"),
+        codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn list_takeover_requests(
+    State(service): State<Arc<TakeoverService>>,
+) -> Result<Json<TakeoverList>, Problem> {
+    let requests = service
+        .entities
+        .read(&list_entity(), service.timeout.deadline(), pending_list::list_requests)
+        .await?;
+    let waiting = requests.iter().map(|(code, request)| admin::TakeoverRequest {
+        code: format!("{}-{}", &code[..4], &code[4..]),
+        device: request.device.as_str().to_owned(),
+        since: request.requested_ms / 1000,
+    });
+    Ok(Json(TakeoverList { waiting: waiting.collect() }))
 }

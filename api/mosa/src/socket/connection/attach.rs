@@ -7,6 +7,7 @@ use heliograph_cluster_api::{
     AckPolicy, ApiKey, CloseReason, Principal,
     model::{DeviceId, Message, Priority},
 };
+use heliograph_mosa_wire::frames::ControlFrame;
 use heliograph_server::Problem;
 use heliograph_websocket::SendBuffer;
 
@@ -109,7 +110,7 @@ impl ConnectionActor {
         // proves only that a message reached the client that opened the connection, not the device
         // that it is for.
         self.ack_mode = AckPolicy::Explicit;
-        send_frame(out, self.is_msgpack, &frames::attached(&device));
+        send_frame(out, self.is_msgpack, &ControlFrame::Attached { device_id: device }.to_json());
         Ok(())
     }
 

@@ -21,6 +21,7 @@ use heliograph_cluster_api::{
     Principal, RelayError, Session,
     model::{DeviceId, Message, MessageId, Priority},
 };
+use heliograph_mosa_wire::frames::{ControlFrame, Resume};
 use heliograph_server::{
     BandwidthBucket, MemoryBudget, MemoryReservation, Problem, metrics::GaugeGuard,
 };
@@ -43,7 +44,7 @@ use crate::{
     socket::shared::SocketService,
     wire::{
         fields::JsonObject,
-        message::{MessageRequest, parse_acknowledgement, write_message},
+        message::{MessageRequest, parse_acknowledgement, send_receipt, write_message},
     },
 };
 
@@ -289,7 +290,9 @@ impl ConnectionActor {
     fn finish_drain(&mut self, out: &mut SendBuffer) {
         self.drain_phase = DrainPhase::Closed;
         if let Some(hint) = self.service.relay.resume_hint(&self.principal) {
-            send_frame(out, self.is_msgpack, &frames::resume(&hint));
+            let (ticket, expires_in) = (hint.ticket.expose().to_owned(), hint.expires_in.as_secs());
+            let frame = ControlFrame::Resume(Resume { url: hint.url, ticket, expires_in });
+            send_frame(out, self.is_msgpack, &frame.to_json());
         }
         out.close(CloseCode::Restart);
     }
@@ -369,11 +372,11 @@ impl ConnectionActor {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
         let request = MessageRequest::parse(object, &self.service.relay.client_policy())?;
-        let id = request.message_id.clone().unwrap_or_else(MessageId::random);
+        let id = request.message.message_id.clone();
         let principal = attached_sender
             .as_ref()
             .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
-        let message = self.service.message_builder.build(principal, id.clone(), request);
+        let message = self.service.message_builder.build(principal, request);
         let (sender, session) = match attached_sender {
             Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
             None => (None, Arc::clone(&self.session)),
@@ -476,10 +479,10 @@ impl ConnectionActor {
     fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
         self.reservation.shrink(bytes);
         match completion {
-            Completion::Sent(id, sender, Ok(accepted)) => {
-                let (accepted_ms, duplicate) = (accepted.accepted_ms, accepted.duplicate);
-                let frame = frames::accepted(id.as_str(), accepted_ms, duplicate, sender.as_ref());
-                send_frame(out, self.is_msgpack, &frame);
+            Completion::Sent(message_id, device_id, Ok(accepted)) => {
+                let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
+                let frame = ControlFrame::Accepted { message_id, receipt, device_id };
+                send_frame(out, self.is_msgpack, &frame.to_json());
             }
             Completion::Sent(id, sender, Err(error)) => {
                 let device = sender.as_ref().map(DeviceId::as_str);
@@ -515,7 +518,8 @@ impl ConnectionActor {
 
     fn notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId), out: &mut SendBuffer) {
         if self.should_notify_unavailable(pair.clone()) {
-            send_frame(out, self.is_msgpack, &frames::unavailable(&pair.1, pair.0.as_ref()));
+            let frame = ControlFrame::Unavailable { recipient_id: pair.1, device_id: pair.0 };
+            send_frame(out, self.is_msgpack, &frame.to_json());
         }
     }
 

@@ -1,0 +1,145 @@
+//! Admin calls that manage devices and invitations.
+
+use std::time::Duration;
+
+use heliograph_mosa_wire::admin::{
+    AdminDeviceInfo, BanOutcome, BanRequest, CreatedInvitation, DeviceList, ImportOutcome,
+    ImportRequest, ImportedDevice, Invitation, InvitationList, NewInvitation, TakeoverApproval,
+    TakeoverList, TakeoverRequest,
+};
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::IgnoredAny;
+
+use crate::{
+    AdminClient, ClientError,
+    rest::{parse, to_json},
+};
+
+/// Time added to the normal request timeout when banning a device, because the server must delete
+/// the device's messages.
+const BAN_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl AdminClient {
+    /// Creates an invitation that lets up to `devices` devices register until `ttl` has passed.
+    /// Returns the invitation's secret token, which cannot be fetched again later.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. A retry after
+    /// [`ClientError::ConnectionLost`] may create a second invitation.
+    pub async fn create_invitation(
+        &self,
+        devices: u32,
+        ttl: Duration,
+        note: &str,
+    ) -> Result<(String, Invitation), ClientError> {
+        let request = NewInvitation { devices, seconds: ttl.as_secs(), note: note.to_owned() };
+        let CreatedInvitation { token, invitation } =
+            self.client.send_json(Method::POST, "/admin/v1/invitations", &request).await?;
+        Ok((token, invitation))
+    }
+
+    /// Lists the invitations that let devices register with the cluster.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn invitations(&self) -> Result<Vec<Invitation>, ClientError> {
+        let path = "/admin/v1/invitations";
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<InvitationList>(&response).map(|response| response.invitations)
+    }
+
+    /// Revokes an invitation. Devices that already used it stay registered.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the invitation does not exist.
+    pub async fn revoke_invitation(&self, id: &str) -> Result<(), ClientError> {
+        let path = format!("/admin/v1/invitations/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+    }
+
+    /// Transfers the id `device` to the phone that asked for this id and now displays `code`. The
+    /// id is currently registered with another key.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if no request has this code, or `conflict` if the request is for another id.
+    pub async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ClientError> {
+        let path = "/admin/v1/devices/release";
+        let request = TakeoverApproval { code: code.to_owned(), device: device.to_owned() };
+        self.client.send_json::<IgnoredAny>(Method::POST, path, &request).await.map(drop)
+    }
+
+    /// Lists one page of registered devices, starting at the cursor `after`. Each device is
+    /// identified by a pseudonym. The real device ids are included only if `include_ids` is set.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn devices(
+        &self,
+        include_ids: bool,
+        after: Option<&str>,
+    ) -> Result<DeviceList, ClientError> {
+        let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
+        let path = format!("/admin/v1/devices?names={include_ids}{after}");
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+    }
+
+    /// Returns information about a device.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the device is not registered.
+    pub async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ClientError> {
+        let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/devices/by-id/{id}");
+        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+    }
+
+    /// Bans or unbans a device. Returns how many of its messages and files were deleted.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn set_banned(
+        &self,
+        device: &str,
+        is_banned: bool,
+    ) -> Result<BanOutcome, ClientError> {
+        let body = to_json(&BanRequest { device: device.to_owned(), banned: is_banned });
+        let (method, path) = (Method::POST, "/admin/v1/devices/ban");
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
+        parse(&response)
+    }
+
+    /// Imports devices from another server. Each device is a pair of its id and its public key
+    /// (Base64, hex or PEM). One request can hold at most 200 devices and 12 KiB.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn import_devices(
+        &self,
+        devices: &[(String, String)],
+    ) -> Result<ImportOutcome, ClientError> {
+        let devices = devices.iter().cloned();
+        let devices = devices.map(|(device, public_key)| ImportedDevice { device, public_key });
+        let body = to_json(&ImportRequest { devices: devices.collect() });
+        let (method, path) = (Method::POST, "/admin/v1/devices/import");
+        let response =
+            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
+        parse(&response)
+    }
+
+    /// Lists pending requests to take over a device id.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ClientError> {
+        let path = "/admin/v1/devices/waiting";
+        let response =
+            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
+        parse::<TakeoverList>(&response).map(|response| response.waiting)
+    }
+}

@@ -1,0 +1,189 @@
+//! A device's contacts, linked devices and push subscription.
+
+use heliograph_cluster_api::{AcceptPolicy, ContactState, model::DeviceId};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::auth::OwnershipProof;
+
+/// The confirmation of a change that concerns one device.
+#[derive(Serialize, ToSchema)]
+pub struct DeviceChanged {
+    /// Always true.
+    pub success: bool,
+    /// The id of the device.
+    pub device_id: DeviceId,
+}
+
+/// A device's contact entry for another device.
+#[derive(Serialize, ToSchema)]
+pub struct Contact {
+    /// The id of the other device.
+    pub device_id: DeviceId,
+    /// The state of the other device, or null if it has no contact entry.
+    #[schema(required = true)]
+    pub state: Option<ContactState>,
+    /// The policy for senders that have no contact entry.
+    pub accept: AcceptPolicy,
+}
+
+/// A request to approve or block another device as a sender.
+#[derive(Serialize, ToSchema)]
+pub struct SetContact {
+    /// The new state of the other device.
+    pub state: ContactState,
+}
+
+/// The confirmation that another device is approved or blocked.
+#[derive(Serialize, ToSchema)]
+pub struct ContactChanged {
+    /// Always true.
+    pub success: bool,
+    /// The id of the other device.
+    pub device_id: DeviceId,
+    /// The new state of the other device.
+    pub state: ContactState,
+}
+
+/// A request to set the policy for senders that have no contact entry.
+#[derive(Serialize, ToSchema)]
+pub struct SetPolicy {
+    /// The new policy.
+    pub accept: AcceptPolicy,
+    /// Devices that this device has written to before. They are approved unless they already have a
+    /// contact entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(nullable, max_items = 1000)]
+    pub written_to: Vec<DeviceId>,
+}
+
+/// The confirmation that the policy for senders has changed.
+#[derive(Serialize, ToSchema)]
+pub struct PolicyChanged {
+    /// Always true.
+    pub success: bool,
+    /// The new policy.
+    pub accept: AcceptPolicy,
+}
+
+/// A request to create a link code, or to link with the device that displays one.
+#[derive(Serialize, ToSchema)]
+pub struct LinkRequest {
+    /// The link code that the other device displays. Omit it to create a new code.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(examples("1a2b-3c4d-5e6f-7081"))]
+    pub code: Option<String>,
+    /// Key material for the other device, encrypted with a secret that both devices share.
+    #[schema(value_type = Option<String>, max_length = 512)]
+    pub keys: String,
+    /// The public key with which the device registered.
+    #[schema(format = "public-key")]
+    pub public_key: String,
+    /// The proof that the device owns `public_key`.
+    #[serde(flatten)]
+    pub proof: OwnershipProof,
+}
+
+/// A new link code, or the newly linked device.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum LinkResponse {
+    /// The response to a request without `code`.
+    #[schema(title = "LinkCodeCreated")]
+    Offered {
+        /// Always true.
+        success: bool,
+        /// The link code to enter on the other device.
+        #[schema(examples("1a2b-3c4d-5e6f-7081"))]
+        code: String,
+        /// Seconds until the code expires.
+        #[schema(examples(600))]
+        expires_in: u64,
+    },
+    /// The response to a request with `code`.
+    #[schema(title = "DevicesLinked")]
+    Linked {
+        /// Always true.
+        success: bool,
+        /// The id of the other device.
+        device_id: DeviceId,
+        /// The `keys` value that the other device sent.
+        keys: String,
+    },
+}
+
+/// A device that exchanges message copies with this device.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct LinkedDevice {
+    /// The id of the linked device.
+    pub device_id: DeviceId,
+    /// The `keys` value that the linked device sent.
+    pub keys: String,
+}
+
+/// The devices that are linked with this device.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct LinkList {
+    /// One entry for each linked device.
+    pub links: Vec<LinkedDevice>,
+}
+
+/// A Web Push subscription.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum PushSubscription {
+    /// The JSON format that browsers produce.
+    #[schema(title = "BrowserPushSubscription")]
+    Browser {
+        /// The URL at which the push service accepts notifications.
+        endpoint: PushEndpoint,
+        /// The keys of the subscription.
+        keys: PushKeys,
+    },
+    /// A format with all fields at the top level.
+    #[schema(title = "FlatPushSubscription")]
+    Flat {
+        /// The URL at which the push service accepts notifications.
+        endpoint: PushEndpoint,
+        /// The keys of the subscription.
+        #[serde(flatten)]
+        keys: PushKeys,
+    },
+}
+
+/// An `https://` URL on the public Internet.
+#[derive(Serialize, ToSchema)]
+#[schema(
+    pattern = "^https://[A-Za-z0-9][A-Za-z0-9.-]*(:[0-9]{1,4})?([/?][A-Za-z0-9/?._~!$&'()*+,;=:@%-]*)?$",
+    max_length = 2048,
+    examples("https://push.example.org/wpush/1a2b")
+)]
+pub struct PushEndpoint(pub String);
+
+/// The keys with which the gateway encrypts push notifications.
+#[derive(Serialize, ToSchema)]
+pub struct PushKeys {
+    /// The subscription's public key, in Base64.
+    #[schema(pattern = "^B[A-P][A-Za-z0-9+/_-]{84}[AEIMQUYcgkosw048]=?$")]
+    pub p256dh: String,
+    /// The subscription's authentication secret, in Base64.
+    #[schema(pattern = "^[A-Za-z0-9+/_-]{21}[AQgw](==)?$")]
+    pub auth: String,
+}
+
+/// The gateway's push key and the device's push subscription.
+#[derive(Serialize, ToSchema)]
+pub struct DevicePushStatus {
+    /// The value to pass to the browser's Push API as `applicationServerKey`.
+    pub push_key: String,
+    /// The endpoint of the device's push subscription, or null if it has none.
+    #[schema(required = true)]
+    pub endpoint: Option<String>,
+}
+
+/// The confirmation that the push subscription has changed.
+#[derive(Serialize, ToSchema)]
+pub struct PushChanged {
+    /// Always true.
+    pub success: bool,
+}
