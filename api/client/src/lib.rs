@@ -58,10 +58,7 @@ pub use admin::{
     mesh::{
         GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
     },
-    mosaic::{
-        BlocklistEntry, ModerationLogEntry, MosaicSelector, MosaicUsage, MosaicUsagePage,
-        MosaicUser, MosaicUserPage, UnapprovedRecord,
-    },
+    mosaic::MosaicSelector,
 };
 pub use contact::{Contact, ParseContactError};
 pub use crypto::{
@@ -92,4 +89,8 @@ pub use heliograph_mosa_wire::{
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
     status::{GatewayCapabilities, GatewayStatus},
+};
+pub use heliograph_mosaic_wire::api::{
+    BlocklistEntry, ModerationLogEntry, MosaicUsage, MosaicUsagePage, MosaicUser, MosaicUserPage,
+    ServedUsers, UnapprovedRecord,
 };

@@ -3,9 +3,14 @@
 use std::{sync::Arc, time::UNIX_EPOCH};
 
 use askama::Template;
+use axum::extract::State;
 use bytes::Bytes;
 use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
-use heliograph_server::{HttpResponse, Problem, RequestContext, codes, page_response};
+use heliograph_server::{
+    ClientContext, HttpResponse, Path, Problem, Query, codes, page_response, preferred_language,
+};
+use http::request::Parts;
+use serde::Deserialize;
 
 use crate::{
     blocklist::Blocklist,
@@ -90,59 +95,13 @@ impl PageService {
         }
     }
 
-    /// Serves the HTML page for the user or record that the URL path names.
-    pub(crate) async fn serve_page(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        if !self.blocklist.wait_until_loaded().await {
-            return Err(codes::UNAVAILABLE.into());
-        }
-        let _reservation = ctx.reserve_memory(PAGE_MEMORY_BYTES)?;
-        let language = ctx.preferred_language(&TRANSLATIONS.map(|(code, _)| code));
-        let (_, labels) = TRANSLATIONS
-            .iter()
-            .find(|(code, _)| *code == language)
-            .expect("the preferred language is one of TRANSLATIONS");
-        let key = ctx.path_param("key").unwrap_or_default();
-        let (author, focus, elements) = if let Ok(user) = key.parse() {
-            let until = ctx.query_param("until").and_then(|until| until.parse().ok());
-            let mut elements = vec![FilterElement::Authors(vec![user])];
-            elements.extend(until.map(Timestamp).map(FilterElement::Until));
-            (user, None, elements)
-        } else {
-            let reference = key.parse().map_err(|_| codes::NOT_FOUND)?;
-            let record = self.load_public_post(ctx, &reference).await?;
-            // A reply has one tag for its direct parent and one for the first record of its thread.
-            // Search for replies that name this record in either tag.
-            let parent = (record.kind(), &record.id());
-            let replies = FilterElement::IncludedTags(Tag::reply(parent, parent).into());
-            (record.author(), Some(RecordView::from_record(&record)), vec![replies])
-        };
-        let records = self.load_public_posts(ctx, &elements).await?;
-        let html = Page { language, labels: *labels, author, focus, records }.to_string();
-        Ok(page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into()))
-    }
-
-    /// Serves the stylesheet of the HTML pages.
-    pub(crate) async fn serve_stylesheet(
-        &self,
-        _: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        Ok(page_response(
-            "text/css; charset=utf-8",
-            CONTENT_SECURITY_POLICY,
-            Bytes::from_static(STYLESHEET),
-        ))
-    }
-
     /// Returns the record if it is public text.
     async fn load_public_post(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         reference: &Reference,
     ) -> Result<Record, Problem> {
-        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        let client_addr = client.addr();
         self.read_limiter.charge_index_lookup(&client_addr)?;
         let positions = self.records.resolve_reference(reference).await?;
         let (entity, position) = positions.first().ok_or(codes::NOT_FOUND)?;
@@ -158,15 +117,15 @@ impl PageService {
     /// Returns the newest public text records that match the filter elements.
     async fn load_public_posts(
         &self,
-        ctx: &RequestContext,
+        client: &ClientContext,
         elements: &[FilterElement],
     ) -> Result<Vec<RecordView>, Problem> {
         let filter = Filter::new(elements).expect("a few short elements fit in a filter");
-        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        let client_addr = client.addr();
         let reader = ReaderContext::new(None, &client_addr);
         let plan = QueryPlan::build(&self.queries, &reader, &filter).await?;
         let mut search =
-            MergeCursor::new(&self.queries, &plan, ctx.budget().reservation(), |_| u64::MAX);
+            MergeCursor::new(&self.queries, &plan, client.budget().reservation(), |_| u64::MAX);
         let mut records = Vec::new();
         for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {
@@ -185,6 +144,57 @@ impl PageService {
         }
         Ok(records)
     }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct PageParams {
+    /// The timestamp of the newest record to show. An invalid value is ignored.
+    until: Option<String>,
+}
+
+/// Serves the HTML page for the user or record that the URL path names.
+pub(crate) async fn serve_page(
+    State(service): State<Arc<PageService>>,
+    Path(key): Path<String>,
+    Query(params): Query<PageParams>,
+    client: ClientContext,
+    request: Parts,
+) -> Result<HttpResponse, Problem> {
+    if !service.blocklist.wait_until_loaded().await {
+        return Err(codes::UNAVAILABLE.into());
+    }
+    let _reservation = client.reserve_memory(PAGE_MEMORY_BYTES)?;
+    let language = preferred_language(&request, &TRANSLATIONS.map(|(code, _)| code));
+    let (_, labels) = TRANSLATIONS
+        .iter()
+        .find(|(code, _)| *code == language)
+        .expect("the preferred language is one of TRANSLATIONS");
+    let (author, focus, elements) = if let Ok(user) = key.parse() {
+        let until = params.until.and_then(|until| until.parse().ok());
+        let mut elements = vec![FilterElement::Authors(vec![user])];
+        elements.extend(until.map(Timestamp).map(FilterElement::Until));
+        (user, None, elements)
+    } else {
+        let reference = key.parse().map_err(|_| codes::NOT_FOUND)?;
+        let record = service.load_public_post(&client, &reference).await?;
+        // A reply has one tag for its direct parent and one for the first record of its thread.
+        // Search for replies that name this record in either tag.
+        let parent = (record.kind(), &record.id());
+        let replies = FilterElement::IncludedTags(Tag::reply(parent, parent).into());
+        (record.author(), Some(RecordView::from_record(&record)), vec![replies])
+    };
+    let records = service.load_public_posts(&client, &elements).await?;
+    let html = Page { language, labels: *labels, author, focus, records }.to_string();
+    Ok(page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into()))
+}
+
+/// Serves the stylesheet of the HTML pages.
+pub(crate) async fn serve_stylesheet() -> HttpResponse {
+    page_response(
+        "text/css; charset=utf-8",
+        CONTENT_SECURITY_POLICY,
+        Bytes::from_static(STYLESHEET),
+    )
 }
 
 /// The parts of a record that an HTML page shows.

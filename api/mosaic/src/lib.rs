@@ -13,6 +13,7 @@
 //! - `disk_admission`, `anonymous_lease`: Mosaic's share of the disk, and the quota and expiry of
 //!   anonymous data.
 //! - `usage_routes`: admin endpoints that list and prune stored data.
+//! - `admin_api`: parameter parsing and problems that all admin endpoints share.
 //! - `publishing_policy`: the users that this server serves, and which records it stores.
 //! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
 //! - `blocklist`, `moderation`: hidden content, the moderation log and the approval queue.
@@ -41,6 +42,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod admin_api;
 mod anonymous_lease;
 mod blobs;
 mod blocklist;

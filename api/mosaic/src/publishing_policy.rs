@@ -7,19 +7,21 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     Cluster,
     entities::{Entities, EntityId, EntityKind, Row, RowRange, Transaction, TxnError},
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ServerRole, Tag};
-use heliograph_server::{
-    ClientAddr, FieldError, HttpResponse, Problem, RequestContext, json_response,
+use heliograph_mosaic_wire::{
+    Kind, PublicKey, ReadAccess, Record, ServerRole, Tag,
+    api::{MosaicOutcome, MosaicUser, MosaicUserPage, ServedUsers},
 };
-use http::StatusCode;
+use heliograph_server::{ClientAddr, Json, Path, Problem, Query};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use utoipa::IntoParams;
 
 use crate::{
+    admin_api::{AdminProblems, TAG, invalid, parse_param},
     config::{InboxPolicy, MosaicConfig, UserPolicy},
     error::MosaicError,
     limits::write::WriteLimiter,
@@ -140,95 +142,125 @@ impl UserService {
         };
         Ok(self.entities.read(&users_entity(), self.timeout.deadline(), any_active).await?)
     }
-
-    /// Handles `GET users`, which returns one page of the users that operators have added.
-    pub(crate) async fn list_users(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let after = ctx.query_param("after").map(|after| parse_user(Some(&after))).transpose()?;
-        // To continue after the key `after`, append a zero byte to it. The result is the smallest
-        // key that sorts after it.
-        let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
-        let page =
-            |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
-        let page = self.entities.read(&users_entity(), self.timeout.deadline(), page).await?;
-        let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
-        let next = page.get(PAGE_SIZE - 1).and_then(|(last, _)| key(last));
-        let to_json = |(row_key, membership): &(bytes::Bytes, MembershipRow)| {
-            let until = membership.until_ms.map(|until| until / 1000);
-            json!({ "key": key(row_key), "since": membership.since_ms / 1000, "until": until })
-        };
-        let users: Vec<_> = page.iter().map(to_json).collect();
-        // For compatibility, the response uses the names that release 0.2 had for the user
-        // policies.
-        let serves = match self.user_policy {
-            UserPolicy::Everyone => "everybody",
-            UserPolicy::Allowlist => "added",
-        };
-        let response = json!({ "serves": serves, "users": users, "next": next });
-        Ok(json_response(StatusCode::OK, &response))
-    }
-
-    /// Handles `PUT users/{key}?until=SECONDS`, which adds a user permanently or until the given
-    /// Unix time.
-    pub(crate) async fn add_user(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let user = parse_user(ctx.path_param("key"))?;
-        let invalid = || {
-            let detail = "must be a Unix timestamp in seconds".into();
-            vec![FieldError { field: "until", code: "invalid", detail }]
-        };
-        let until =
-            ctx.query_param("until").map(|until| until.parse::<u64>().ok()?.checked_mul(1000));
-        let until_ms = until.map(|until| until.ok_or_else(invalid)).transpose()?;
-        let add = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            let since_ms = txn
-                .get::<MembershipRow>(user.0)?
-                .map_or(txn.wall_clock()?, |existing| existing.since_ms);
-            txn.put(user.0, &MembershipRow { since_ms, until_ms });
-            Ok(())
-        };
-        self.entities
-            .transact(
-                &users_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                add,
-            )
-            .await?;
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
-    /// Handles `DELETE users/{key}`, which removes a user from the operator's list. If the server
-    /// accepts only listed users, it then rejects new data from or for this user. Stored data is
-    /// kept.
-    pub(crate) async fn remove_user(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let user = parse_user(ctx.path_param("key"))?;
-        let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.delete(user.0);
-            Ok(())
-        };
-        self.entities
-            .transact(
-                &users_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                remove,
-            )
-            .await?;
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
 }
 
-fn parse_user(text: Option<&str>) -> Result<PublicKey, Problem> {
-    let invalid = || {
-        let detail = "must be a user's public key (mopub0…)".into();
-        vec![FieldError { field: "key", code: "invalid", detail }]
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct UserPath {
+    /// The user's public key (`mopub0…`).
+    key: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ListParams {
+    /// The `next` field of the previous page.
+    after: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct AddParams {
+    /// The time at which the user's access expires, in Unix seconds. The default is never.
+    #[param(value_type = Option<u64>)]
+    until: Option<String>,
+}
+
+/// List the users that were added to the Mosaic server
+#[utoipa::path(
+    get, path = "/admin/v1/mosaic/users", tag = TAG, params(ListParams),
+    responses((status = 200, description = "One page.", body = MosaicUserPage), AdminProblems),
+)]
+pub(crate) async fn list_mosaic_users(
+    State(service): State<Arc<UserService>>,
+    Query(params): Query<ListParams>,
+) -> Result<Json<MosaicUserPage>, Problem> {
+    let after = params.after.as_deref().map(parse_user).transpose()?;
+    // To continue after the key `after`, append a zero byte to it. The result is the smallest
+    // key that sorts after it.
+    let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
+    let page = |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
+    let page = service.entities.read(&users_entity(), service.timeout.deadline(), page).await?;
+    let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
+    let next = page.get(PAGE_SIZE - 1).and_then(|(last, _)| key(last));
+    let users = page.iter().filter_map(|(row_key, membership)| {
+        let until = membership.until_ms.map(|until| until / 1000);
+        Some(MosaicUser { key: key(row_key)?, since: membership.since_ms / 1000, until })
+    });
+    let serves = match service.user_policy {
+        UserPolicy::Everyone => ServedUsers::Everyone,
+        UserPolicy::Allowlist => ServedUsers::Allowlist,
     };
-    Ok(text.and_then(|text| text.parse().ok()).ok_or_else(invalid)?)
+    Ok(Json(MosaicUserPage { serves, users: users.collect(), next }))
+}
+
+/// Add a user to the Mosaic server
+///
+/// The server then stores the records that the user writes, and those addressed to the user. If the
+/// user was already added, only the expiry time changes.
+#[utoipa::path(
+    put, path = "/admin/v1/mosaic/users/{key}", tag = TAG, params(UserPath, AddParams),
+    responses((status = 200, description = "The user is added.", body = MosaicOutcome), AdminProblems),
+)]
+pub(crate) async fn add_mosaic_user(
+    State(service): State<Arc<UserService>>,
+    Path(UserPath { key }): Path<UserPath>,
+    Query(params): Query<AddParams>,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    let user = parse_user(&key)?;
+    let to_ms = |text: &str| text.parse::<u64>().ok()?.checked_mul(1000);
+    let detail = "must be a Unix timestamp in seconds";
+    let until_ms = parse_param("until", params.until.as_deref(), detail, to_ms)?;
+    let add = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        let since_ms = txn
+            .get::<MembershipRow>(user.0)?
+            .map_or(txn.wall_clock()?, |existing| existing.since_ms);
+        txn.put(user.0, &MembershipRow { since_ms, until_ms });
+        Ok(())
+    };
+    service
+        .entities
+        .transact(
+            &users_entity(),
+            service.entities.new_idempotency_key(),
+            service.timeout.deadline(),
+            add,
+        )
+        .await?;
+    Ok(Json(MosaicOutcome::Done))
+}
+
+/// Remove a user from the Mosaic server
+///
+/// If `mosaic.users` is `allowlist`, the server then rejects new data from or for this user. Stored
+/// data is kept.
+#[utoipa::path(
+    delete, path = "/admin/v1/mosaic/users/{key}", tag = TAG, params(UserPath),
+    responses((status = 200, description = "The user is removed.", body = MosaicOutcome), AdminProblems),
+)]
+pub(crate) async fn remove_mosaic_user(
+    State(service): State<Arc<UserService>>,
+    Path(UserPath { key }): Path<UserPath>,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    let user = parse_user(&key)?;
+    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        txn.delete(user.0);
+        Ok(())
+    };
+    service
+        .entities
+        .transact(
+            &users_entity(),
+            service.entities.new_idempotency_key(),
+            service.timeout.deadline(),
+            remove,
+        )
+        .await?;
+    Ok(Json(MosaicOutcome::Done))
+}
+
+fn parse_user(text: &str) -> Result<PublicKey, Problem> {
+    text.parse().map_err(|_| invalid("key", "must be a user's public key (mopub0…)"))
 }
 
 #[cfg(test)]

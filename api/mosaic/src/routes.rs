@@ -2,39 +2,53 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::State;
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
+use heliograph_mosaic_wire::api::MosaicServerInfo;
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, Routes, Security,
-    ServerBuilder, json_response,
+    Frontend, FrontendContext, Json, Port, Problem, Routes, Security, ServerBuilder, codes,
 };
-use http::{Method, StatusCode};
-use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use utoipa::OpenApi;
+use utoipa_axum::routes;
 
 use crate::{
+    admin_api::TAG,
     anonymous_lease::{LedgerHandler, ledger_entity},
     blobs::rows::BlobHandler,
     blocklist::rows::{MODERATION, moderation_entity},
     config::{InboxPolicy, MosaicConfig},
     dht::DHT_PUBLICATIONS,
-    html::PageService,
+    html,
     identity::ServerIdentity,
     metrics::METRICS,
-    moderation::{approval::ApprovalQueue, routes::ModerationService},
+    moderation::{approval, routes as moderation},
     net::{
         connection,
         websocket::{self, WebSocketEndpoint},
     },
-    publishing_policy::{USERS, UserService},
+    publishing_policy::{self, USERS},
     records::{AuthorHandler, TagHandler, rows::SERVER},
     services::Services,
-    usage_routes::UsageService,
+    usage_routes,
 };
 
 /// The ALPN protocol id of Mosaic.
 const ALPN_PROTOCOL: &str = "mosaic";
 /// Delay between attempts to load the server key from the cluster.
 const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(OpenApi)]
+#[openapi(tags((
+    name = TAG,
+    description = "Discovery for Mosaic servers. Records are exchanged over the Mosaic protocol, \
+                   not over this API."
+)))]
+struct ClientDocument;
+
+#[derive(OpenApi)]
+#[openapi(tags((name = TAG, description = "Users, moderation and storage of the Mosaic server.")))]
+struct AdminDocument;
 
 /// The frontend that serves the Mosaic protocol.
 #[derive(Debug)]
@@ -51,7 +65,6 @@ impl Frontend for MosaicFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(METRICS);
-        builder.add_openapi(include_str!("../openapi.json"));
         let services = Services::new(&self.0, context.cluster.clone(), builder.limit_cpu());
         let Services { identity, pages, handlers, .. } = &services;
         let key_ready = CancellationToken::new();
@@ -66,9 +79,10 @@ impl Frontend for MosaicFrontend {
         });
         builder
             .routes(Port::Client)
-            .get("/api/v1/mosaic", "mosaic", &info, ServerInfo::get)
-            .get("/mosaic/{key}", "mosaic_page", pages, PageService::serve_page)
-            .get("/mosaic/style.css", "mosaic_page", pages, PageService::serve_stylesheet)
+            .describe(ClientDocument::openapi())
+            .add("mosaic", &info, routes!(get_mosaic_server))
+            .page("/mosaic/{key}", "mosaic_page", pages, html::serve_page)
+            .page("/mosaic/style.css", "mosaic_page", &(), html::serve_stylesheet)
             .websocket(
                 websocket::PATH,
                 websocket::SUBPROTOCOL,
@@ -91,35 +105,27 @@ impl Frontend for MosaicFrontend {
 
 fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
     let Services { moderation, users, approvals, usage, .. } = services;
-    let (hidden_path, item_path) = ("/admin/v1/mosaic/hidden", "/admin/v1/mosaic/hidden/{key}");
+    let name = "admin_mosaic";
     routes
-        .get(hidden_path, "admin_mosaic", moderation, ModerationService::list_hidden)
-        .route(Method::PUT, item_path, "admin_mosaic", moderation, ModerationService::hide)
-        .route(Method::DELETE, item_path, "admin_mosaic", moderation, ModerationService::unhide);
-    let (users_path, item_path) = ("/admin/v1/mosaic/users", "/admin/v1/mosaic/users/{key}");
-    routes
-        .get(users_path, "admin_mosaic", users, UserService::list_users)
-        .route(Method::PUT, item_path, "admin_mosaic", users, UserService::add_user)
-        .route(Method::DELETE, item_path, "admin_mosaic", users, UserService::remove_user);
-    let unapproved_path = "/admin/v1/mosaic/unapproved";
-    let approve_path = "/admin/v1/mosaic/unapproved/{key}/approve";
-    let decline_path = "/admin/v1/mosaic/unapproved/{key}/decline";
-    routes
-        .get(
-            "/admin/v1/mosaic/log",
-            "admin_mosaic",
+        .describe(AdminDocument::openapi())
+        .add(name, moderation, routes!(moderation::list_hidden_mosaic_data))
+        .add(
+            name,
             moderation,
-            ModerationService::list_moderation_log,
+            routes!(moderation::hide_mosaic_data, moderation::unhide_mosaic_data),
         )
-        .get(unapproved_path, "admin_mosaic", approvals, ApprovalQueue::list_unapproved)
-        .route(Method::POST, approve_path, "admin_mosaic", approvals, ApprovalQueue::approve)
-        .route(Method::POST, decline_path, "admin_mosaic", approvals, ApprovalQueue::decline);
-    routes.get("/admin/v1/mosaic/usage", "admin_mosaic", usage, UsageService::list_usage).post(
-        "/admin/v1/mosaic/prune",
-        "admin_mosaic",
-        usage,
-        UsageService::prune,
-    );
+        .add(name, moderation, routes!(moderation::list_mosaic_moderation_log))
+        .add(name, users, routes!(publishing_policy::list_mosaic_users))
+        .add(
+            name,
+            users,
+            routes!(publishing_policy::add_mosaic_user, publishing_policy::remove_mosaic_user),
+        )
+        .add(name, approvals, routes!(approval::list_unapproved_mosaic_records))
+        .add(name, approvals, routes!(approval::approve_mosaic_record))
+        .add(name, approvals, routes!(approval::decline_mosaic_record))
+        .add(name, usage, routes!(usage_routes::get_mosaic_usage))
+        .add(name, usage, routes!(usage_routes::prune_mosaic_data));
 }
 
 /// Starts the background tasks, which run until the server stops.
@@ -184,10 +190,17 @@ struct ServerInfo {
     urls: Vec<String>,
 }
 
-impl ServerInfo {
-    /// Handles `GET /api/v1/mosaic`, which returns the server's public key and URLs.
-    async fn get(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let key = self.identity.load_or_create().await?.to_string();
-        Ok(json_response(StatusCode::OK, &json!({ "server_key": key, "urls": self.urls })))
-    }
+/// Get the cluster's Mosaic server key and URLs
+#[utoipa::path(
+    get, path = "/api/v1/mosaic", tag = TAG,
+    responses(
+        (status = 200, description = "The server's key and URLs.", body = MosaicServerInfo),
+        codes::UNAVAILABLE,
+    ),
+)]
+async fn get_mosaic_server(
+    State(info): State<Arc<ServerInfo>>,
+) -> Result<Json<MosaicServerInfo>, Problem> {
+    let server_key = info.identity.load_or_create().await?.to_string();
+    Ok(Json(MosaicServerInfo { server_key, urls: info.urls.clone() }))
 }

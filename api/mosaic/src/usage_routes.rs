@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
@@ -13,12 +14,16 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, RowRange, Transaction, TxnError, index},
     model::Blob,
 };
-use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess};
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mosaic_wire::{
+    Kind, PublicKey, ReadAccess,
+    api::{MosaicUsage, MosaicUsagePage},
+};
+use heliograph_server::{FieldError, Json, Problem, Query};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 use crate::{
+    admin_api::{AdminProblems, TAG, parse_param},
     blobs::{
         rows::{ANONYMOUS_OWNER, BLOB},
         store::BlobStore,
@@ -45,6 +50,28 @@ const PAGE_SIZE: usize = 200;
 const CONCURRENCY: usize = 8;
 /// The owner name that the admin API uses for blobs that were uploaded without authentication.
 const ANONYMOUS: &str = "anonymous";
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct SelectorParams {
+    /// An author or uploader (`mopub0…`), or `anonymous` for blobs uploaded without a key.
+    key: Option<String>,
+    /// `blob`, `author-only`, or a record kind as 16 hexadecimal digits.
+    kind: Option<String>,
+    /// The minimum age, in seconds.
+    #[param(value_type = Option<u64>)]
+    older_than: Option<String>,
+    /// The `next` field of the previous page.
+    cursor: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PruneParams {
+    /// Whether to only report what would be deleted.
+    #[param(value_type = Option<bool>)]
+    dry_run: Option<String>,
+}
 
 /// The conditions that an operator gives to choose which records and blobs to list or delete. All
 /// conditions must be met.
@@ -84,7 +111,7 @@ struct Item {
 }
 
 impl Selector {
-    fn parse(ctx: &RequestContext) -> Result<Self, Problem> {
+    fn parse(params: &SelectorParams) -> Result<Self, Problem> {
         let owner =
             |text: &str| if text == ANONYMOUS { Some(ANONYMOUS_OWNER) } else { text.parse().ok() };
         let kind = |text: &str| match text {
@@ -96,9 +123,24 @@ impl Selector {
         };
         let age = |text: &str| text.parse().ok().map(Duration::from_secs);
         Ok(Self {
-            owner: parse_field(ctx, "key", "must be a public key (mopub0…) or `anonymous`", owner)?,
-            kind: parse_field(ctx, "kind", "must be `blob`, `author-only` or 16 hex digits", kind)?,
-            min_age: parse_field(ctx, "older_than", "must be a number of seconds", age)?,
+            owner: parse_param(
+                "key",
+                params.key.as_deref(),
+                "must be a public key (mopub0…) or `anonymous`",
+                owner,
+            )?,
+            kind: parse_param(
+                "kind",
+                params.kind.as_deref(),
+                "must be `blob`, `author-only` or 16 hex digits",
+                kind,
+            )?,
+            min_age: parse_param(
+                "older_than",
+                params.older_than.as_deref(),
+                "must be a number of seconds",
+                age,
+            )?,
         })
     }
 
@@ -143,42 +185,6 @@ impl UsageService {
         }
     }
 
-    /// Handles `GET usage`: scans one page of records and blobs. Returns the count and size of
-    /// those that match the query parameters, per owner and kind.
-    pub(crate) async fn list_usage(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (items, next) = self.select_page(ctx, &Selector::parse(ctx)?).await?;
-        Ok(usage_response(&items, next))
-    }
-
-    /// Handles `POST prune`: scans one page of records and blobs, and deletes those that match the
-    /// query parameters. Reports them in the same format as `GET usage`.
-    pub(crate) async fn prune(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let selector = Selector::parse(ctx)?;
-        if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
-            let detail =
-                "is required unless `kind` or `older_than` is given, because pruning needs at \
-                 least one condition to select the data to delete"
-                    .into();
-            return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
-        }
-        let is_dry_run =
-            parse_field(ctx, "dry_run", "must be true or false", |text| text.parse().ok())?;
-        let (items, next) = self.select_page(ctx, &selector).await?;
-        let pruned: Vec<_> = stream::iter(items)
-            .map(|item| self.prune_item(&selector, item, is_dry_run == Some(true)))
-            .buffered(CONCURRENCY)
-            .try_collect()
-            .await?;
-        let pruned: Vec<_> = pruned.into_iter().flatten().collect();
-        if is_dry_run != Some(true) && !pruned.is_empty() {
-            tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
-        }
-        Ok(usage_response(&pruned, next))
-    }
-
     /// Deletes a record or blob, and returns the deleted item. Returns `None` without deleting
     /// anything if the item is protected:
     ///
@@ -213,24 +219,24 @@ impl UsageService {
         Ok(Some(item))
     }
 
-    /// Scans one page of records and blobs, starting at the request's `cursor` parameter. Returns
+    /// Scans one page of records and blobs, starting at `cursor`. Returns
     /// those that match `selector`, and the cursor for the next page.
     ///
     /// A cursor consists of the index of a [`Scan`] and the key at which that scan continues.
     async fn select_page(
         &self,
-        ctx: &RequestContext,
+        cursor: Option<&str>,
         selector: &Selector,
     ) -> Result<(Vec<Item>, Option<String>), Problem> {
-        let cursor = |text: &str| {
+        let parse_cursor = |text: &str| {
             let (scan_index, key) = text.split_once('-')?;
             Some((scan_index.parse::<usize>().ok()?, hex::decode(key).ok()?))
         };
-        let cursor = parse_field(
-            ctx,
+        let cursor = parse_param(
             "cursor",
-            "must be the value of the `next` field in the previous response",
             cursor,
+            "must be the value of the `next` field in the previous response",
+            parse_cursor,
         )?;
         let (scan_index, from) = cursor.unwrap_or_default();
         let scans = self.scans(selector)?;
@@ -300,6 +306,61 @@ impl UsageService {
     }
 }
 
+/// Report how much Mosaic data is stored
+///
+/// Each request scans at most 200 records or blobs, and counts those that meet all conditions.
+/// Repeat it with the same conditions and the new cursor until `next` is null.
+#[utoipa::path(
+    get, path = "/admin/v1/mosaic/usage", tag = TAG, params(SelectorParams),
+    responses((status = 200, description = "One page.", body = MosaicUsagePage), AdminProblems),
+)]
+pub(crate) async fn get_mosaic_usage(
+    State(service): State<Arc<UsageService>>,
+    Query(params): Query<SelectorParams>,
+) -> Result<Json<MosaicUsagePage>, Problem> {
+    let (items, next) =
+        service.select_page(params.cursor.as_deref(), &Selector::parse(&params)?).await?;
+    Ok(usage_response(&items, next))
+}
+
+/// Delete stored Mosaic data permanently
+///
+/// At least one of `key`, `kind` and `older_than` is required. Key schedules are deleted only if
+/// `kind` names them, and the data of added users only if `key` names the user. Each request scans
+/// at most 200 items. Repeat it with the new cursor until `next` is null.
+#[utoipa::path(
+    post, path = "/admin/v1/mosaic/prune", tag = TAG, params(SelectorParams, PruneParams),
+    responses((status = 200, description = "The deleted data.", body = MosaicUsagePage), AdminProblems),
+)]
+pub(crate) async fn prune_mosaic_data(
+    State(service): State<Arc<UsageService>>,
+    Query(params): Query<SelectorParams>,
+    Query(PruneParams { dry_run }): Query<PruneParams>,
+) -> Result<Json<MosaicUsagePage>, Problem> {
+    let selector = Selector::parse(&params)?;
+    if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
+        let detail =
+            "is required unless `kind` or `older_than` is given, because pruning needs at \
+                 least one condition to select the data to delete"
+                .into();
+        return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
+    }
+    let is_dry_run = parse_param("dry_run", dry_run.as_deref(), "must be true or false", |text| {
+        text.parse().ok()
+    })?;
+    let (items, next) = service.select_page(params.cursor.as_deref(), &selector).await?;
+    let pruned: Vec<_> = stream::iter(items)
+        .map(|item| service.prune_item(&selector, item, is_dry_run == Some(true)))
+        .buffered(CONCURRENCY)
+        .try_collect()
+        .await?;
+    let pruned: Vec<_> = pruned.into_iter().flatten().collect();
+    if is_dry_run != Some(true) && !pruned.is_empty() {
+        tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
+    }
+    Ok(usage_response(&pruned, next))
+}
+
 fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
@@ -321,18 +382,7 @@ fn read_record(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, Tx
     Ok(Some(Item { entity, owner, record, bytes, age }))
 }
 
-/// Parses an optional field of the query string.
-fn parse_field<T>(
-    ctx: &RequestContext,
-    field: &'static str,
-    detail: &'static str,
-    parse: impl FnOnce(&str) -> Option<T>,
-) -> Result<Option<T>, Problem> {
-    let invalid = || vec![FieldError { field, code: "invalid", detail: detail.into() }].into();
-    ctx.query_param(field).map(|text| parse(&text).ok_or_else(invalid)).transpose()
-}
-
-fn usage_response(items: &[Item], next: Option<String>) -> HttpResponse {
+fn usage_response(items: &[Item], next: Option<String>) -> Json<MosaicUsagePage> {
     let mut totals = BTreeMap::<_, (u64, u64)>::new();
     for item in items {
         let total = totals.entry((item.owner, item.record.map(|(_, kind)| kind))).or_default();
@@ -341,7 +391,7 @@ fn usage_response(items: &[Item], next: Option<String>) -> HttpResponse {
     let usage = totals.into_iter().map(|((owner, kind), (items, bytes))| {
         let key = if owner == ANONYMOUS_OWNER { ANONYMOUS.to_owned() } else { owner.to_string() };
         let kind = kind.map_or_else(|| "blob".to_owned(), |kind| format!("{:016x}", kind.0));
-        json!({ "key": key, "kind": kind, "items": items, "bytes": bytes })
+        MosaicUsage { key, kind, items, bytes }
     });
-    json_response(StatusCode::OK, &json!({ "usage": usage.collect::<Vec<_>>(), "next": next }))
+    Json(MosaicUsagePage { usage: usage.collect(), next })
 }

@@ -32,13 +32,15 @@ mod operator;
 
 use std::{fmt::Write as _, sync::Arc};
 
+use axum::extract::State;
 use bytes::Bytes;
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ServerBuilder, codes,
-    page_response,
+    Frontend, FrontendContext, HttpResponse, Path, Port, Problem, Query, ServerBuilder, codes,
+    page_response, preferred_language,
 };
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, StatusCode, header, request::Parts};
 use qrcodegen::{QrCode, QrCodeEcc};
+use serde::Deserialize;
 
 use self::localization::LocalizedPage;
 pub use self::operator::{OperatorInfo, OperatorInfoError};
@@ -124,16 +126,16 @@ impl Frontend for WebFrontend {
         let page: Arc<Self> = self.into();
         let mut routes = builder.routes(Port::Client);
         routes
-            .get("/", "page", &page, Self::index)
-            .get("/invited/{invite}", "page", &page, Self::redirect_invitation)
+            .page("/", "page", &page, index)
+            .page("/invited/{invite}", "page", &page, redirect_invitation)
             // The service worker is served at the root, because its scope is limited to its own
             // directory.
-            .get("/worker.js", "page_worker", &page, Self::service_worker)
-            .get("/page/manifest.json", "page_manifest", &page, Self::manifest)
-            .get("/page/code.svg", "page_code", &page, Self::qr_code)
-            .get("/page/{*file}", "page_file", &page, Self::asset);
+            .page("/worker.js", "page_worker", &page, service_worker)
+            .page("/page/manifest.json", "page_manifest", &page, manifest)
+            .page("/page/code.svg", "page_code", &page, qr_code)
+            .page("/page/{*file}", "page_file", &page, asset);
         if page.mesh_enabled {
-            routes.get("/messages", "page_messages", &page, Self::messages);
+            routes.page("/messages", "page_messages", &page, messages);
         }
     }
 }
@@ -152,63 +154,68 @@ impl WebFrontend {
         Ok(Self { pages, mesh_enabled, map_csp })
     }
 
-    fn localized_page(&self, ctx: &RequestContext) -> &LocalizedPage {
+    fn localized_page(&self, request: &Parts) -> &LocalizedPage {
         let languages: Vec<_> = self.pages.iter().map(|page| page.language).collect();
-        let language = ctx.preferred_language(&languages);
+        let language = preferred_language(request, &languages);
         self.pages
             .iter()
             .find(|page| page.language == language)
             .expect("the language was chosen from these pages")
     }
+}
 
-    async fn index(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(asset_response("text/html; charset=utf-8", self.localized_page(ctx).index.clone()))
-    }
+async fn index(State(app): State<Arc<WebFrontend>>, request: Parts) -> HttpResponse {
+    asset_response("text/html; charset=utf-8", app.localized_page(&request).index.clone())
+}
 
-    async fn messages(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let mut response =
-            asset_response("text/html; charset=utf-8", self.localized_page(ctx).messages.clone());
-        response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.map_csp.clone());
-        Ok(response)
-    }
+async fn messages(State(app): State<Arc<WebFrontend>>, request: Parts) -> HttpResponse {
+    let mut response =
+        asset_response("text/html; charset=utf-8", app.localized_page(&request).messages.clone());
+    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, app.map_csp.clone());
+    response
+}
 
-    async fn manifest(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(asset_response("application/manifest+json", self.localized_page(ctx).manifest.clone()))
-    }
+async fn manifest(State(app): State<Arc<WebFrontend>>, request: Parts) -> HttpResponse {
+    asset_response("application/manifest+json", app.localized_page(&request).manifest.clone())
+}
 
-    async fn service_worker(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        Ok(asset_response(JAVASCRIPT, self.localized_page(ctx).service_worker.clone()))
-    }
+async fn service_worker(State(app): State<Arc<WebFrontend>>, request: Parts) -> HttpResponse {
+    asset_response(JAVASCRIPT, app.localized_page(&request).service_worker.clone())
+}
 
-    /// Redirects an invitation link to the home page. The token moves into the URL fragment, which
-    /// browsers never send to a server.
-    async fn redirect_invitation(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let token = ctx.path_param("invite").unwrap_or_default();
-        let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
-        let mut response = asset_response("text/plain; charset=utf-8", Bytes::new());
-        *response.status_mut() = StatusCode::SEE_OTHER;
-        let location = HeaderValue::try_from(format!("../#invited={token}"));
-        response
-            .headers_mut()
-            .insert(header::LOCATION, location.expect("percent-encoded text is ASCII"));
-        Ok(response)
-    }
+/// Redirects an invitation link to the home page. The token moves into the URL fragment, which
+/// browsers never send to a server.
+async fn redirect_invitation(Path(token): Path<String>) -> HttpResponse {
+    let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
+    let mut response = asset_response("text/plain; charset=utf-8", Bytes::new());
+    *response.status_mut() = StatusCode::SEE_OTHER;
+    let location = HeaderValue::try_from(format!("../#invited={token}"));
+    response
+        .headers_mut()
+        .insert(header::LOCATION, location.expect("percent-encoded text is ASCII"));
+    response
+}
 
-    async fn asset(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let path = ctx.path_param("file").unwrap_or_default();
-        let asset = assets(self.mesh_enabled).find(|(name, ..)| *name == path);
-        let (_, content_type, content) = asset.ok_or(codes::NOT_FOUND)?;
-        Ok(asset_response(content_type, Bytes::from_static(content)))
-    }
+async fn asset(
+    State(app): State<Arc<WebFrontend>>,
+    Path(path): Path<String>,
+) -> Result<HttpResponse, Problem> {
+    let asset = assets(app.mesh_enabled).find(|(name, ..)| *name == path);
+    let (_, content_type, content) = asset.ok_or(codes::NOT_FOUND)?;
+    Ok(asset_response(content_type, Bytes::from_static(content)))
+}
 
-    /// Renders the `text` query parameter as a QR code in SVG format.
-    async fn qr_code(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let text = ctx.query_param("text");
-        let text = text.filter(|text| text.len() <= MAX_QR_TEXT_BYTES).ok_or(codes::BAD_REQUEST)?;
-        let qr_code =
-            QrCode::encode_text(&text, QrCodeEcc::Medium).map_err(|_| codes::BAD_REQUEST)?;
-        Ok(asset_response("image/svg+xml", render_qr_svg(&qr_code).into()))
-    }
+#[derive(Deserialize)]
+struct QrCodeParams {
+    text: Option<String>,
+}
+
+/// Renders the `text` query parameter as a QR code in SVG format.
+async fn qr_code(Query(params): Query<QrCodeParams>) -> Result<HttpResponse, Problem> {
+    let text =
+        params.text.filter(|text| text.len() <= MAX_QR_TEXT_BYTES).ok_or(codes::BAD_REQUEST)?;
+    let qr_code = QrCode::encode_text(&text, QrCodeEcc::Medium).map_err(|_| codes::BAD_REQUEST)?;
+    Ok(asset_response("image/svg+xml", render_qr_svg(&qr_code).into()))
 }
 
 /// Returns all static assets for the enabled pages.

@@ -54,6 +54,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-egress",
             "heliograph-mesh-wire",
             "heliograph-mosa-wire",
+            "heliograph-mosaic-wire",
             "heliograph-websocket",
         ],
     ),

@@ -3,85 +3,15 @@
 
 use std::time::Duration;
 
+use heliograph_mosaic_wire::api::{
+    BlocklistEntry, HideRequest, ModerationLogEntry, ModerationLogPage, MosaicBlocklist,
+    MosaicUsagePage, MosaicUserPage, UnapprovedRecord, UnapprovedRecords,
+};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
-
-/// A Mosaic user, record or blob that is hidden from all clients.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlocklistEntry {
-    /// Identifies the Mosaic data that is hidden: a user's public key (`mopub0…`), a record id
-    /// (`moref0…`), or the hash of an uploaded file (blob).
-    pub key: String,
-    /// The reason that the operator gave for hiding the Mosaic data.
-    pub reason: String,
-    /// The time at which an operator hid the Mosaic user, record or blob, in Unix seconds.
-    pub since: u64,
-    /// Whether the Mosaic data was permanently deleted in addition to being hidden.
-    pub removed: bool,
-}
-
-/// A user for whom this Mosaic server stores records.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MosaicUser {
-    /// The public key that identifies the Mosaic user (`mopub0…`).
-    pub key: String,
-    /// The time at which an operator added the user to the Mosaic server, in Unix seconds.
-    pub since: u64,
-    /// The time at which the user loses access to the Mosaic server, in Unix seconds. `None` if the
-    /// access never expires.
-    pub until: Option<u64>,
-}
-
-/// One page of Mosaic users.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MosaicUserPage {
-    /// Which users the Mosaic server hosts: `added` means only the users that an operator has
-    /// added, and `everybody` means all users.
-    pub serves: String,
-    /// The Mosaic users on this page of the list.
-    pub users: Vec<MosaicUser>,
-    /// The cursor with which to request the next page of Mosaic users, or `None` if this is the
-    /// last page.
-    pub next: Option<String>,
-}
-
-/// One entry of the Mosaic moderation log, which records each time an operator hides, removes,
-/// shows, approves or declines content.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModerationLogEntry {
-    /// The position of this entry in the Mosaic moderation log, starting at 1.
-    pub number: u64,
-    /// The time of the action, in Unix seconds.
-    pub time: u64,
-    /// What the moderator did with the Mosaic content: `hidden`, `removed`, `shown`, `approved` or
-    /// `declined`.
-    pub action: String,
-    /// The Mosaic user, record or blob that the moderator acted on, in the format of
-    /// [`BlocklistEntry::key`].
-    pub key: String,
-    /// The reason that the moderator gave for this action on Mosaic content. May be empty.
-    pub reason: String,
-}
-
-/// A Mosaic record that becomes public only after a moderator approves it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnapprovedRecord {
-    /// The id of the Mosaic record that awaits approval (`moref0…`).
-    pub id: String,
-    /// The public key (`mopub0…`) of the user who wrote the Mosaic record.
-    pub author: String,
-    /// The time since which the Mosaic record has been waiting for a moderator's approval, in Unix
-    /// seconds.
-    pub since: u64,
-    /// The payload size in bytes.
-    pub bytes: usize,
-    /// The beginning of the Mosaic record's payload, or `None` if the payload is not text.
-    pub text: Option<String>,
-}
 
 /// A filter for stored Mosaic records and blobs. A record or blob is selected only if it matches
 /// every field that is set.
@@ -113,50 +43,6 @@ impl MosaicSelector {
         });
         fields.collect::<Vec<_>>().join("&")
     }
-}
-
-/// The amount of Mosaic data of one type that the server stores for one user's public key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MosaicUsage {
-    /// The public key (`mopub0…`) of the user who wrote or uploaded the counted Mosaic data, or
-    /// `anonymous`.
-    pub key: String,
-    /// The type of the Mosaic data that is counted: `blob` (uploaded binary data), or a record type
-    /// as 16 hexadecimal digits.
-    pub kind: String,
-    /// The number of Mosaic records or uploaded files (blobs) of this type that the server stores
-    /// for this user.
-    pub items: u64,
-    /// The total size in bytes of this user's Mosaic data of this type. It counts one replica and
-    /// excludes indexes.
-    pub bytes: u64,
-}
-
-/// One page of a report on how much Mosaic data is stored, by public key and kind of data. The same
-/// pair of key and kind may appear on several pages.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MosaicUsagePage {
-    /// One page of the amounts of stored Mosaic data, by user and type of data. The list may be
-    /// empty even if more pages follow.
-    pub usage: Vec<MosaicUsage>,
-    /// The cursor with which to request the next page of the Mosaic storage report, or `None` if
-    /// this is the last page.
-    pub next: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct ModerationLog {
-    entries: Vec<ModerationLogEntry>,
-}
-
-#[derive(Deserialize)]
-struct UnapprovedList {
-    records: Vec<UnapprovedRecord>,
-}
-
-#[derive(Deserialize)]
-struct Blocklist {
-    hidden: Vec<BlocklistEntry>,
 }
 
 /// Time added to the normal request timeout for requests that may delete all Mosaic records of a
@@ -208,7 +94,7 @@ impl AdminClient {
         reason: &str,
         remove: bool,
     ) -> Result<(), ClientError> {
-        let body = json!({ "reason": reason, "remove": remove });
+        let body = json!(HideRequest { reason: reason.to_owned(), remove });
         let extra_timeout = if remove { REMOVE_TIMEOUT } else { Duration::ZERO };
         self.client
             .call_authenticated(Method::PUT, &path(key), Some(&body), extra_timeout)
@@ -238,7 +124,7 @@ impl AdminClient {
         let path = "/admin/v1/mosaic/hidden";
         let response =
             self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<Blocklist>(&response)?.hidden)
+        Ok(parse::<MosaicBlocklist>(&response)?.hidden)
     }
 
     /// Returns a page of moderation log entries numbered below `before`, newest first. An empty
@@ -254,7 +140,7 @@ impl AdminClient {
         let path = format!("/admin/v1/mosaic/log?before={before}");
         let response =
             self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
-        Ok(parse::<ModerationLog>(&response)?.entries)
+        Ok(parse::<ModerationLogPage>(&response)?.entries)
     }
 
     /// Lists the newest Mosaic records that are waiting for a moderator's approval.
@@ -266,7 +152,7 @@ impl AdminClient {
         let path = "/admin/v1/mosaic/unapproved";
         let response =
             self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<UnapprovedList>(&response)?.records)
+        Ok(parse::<UnapprovedRecords>(&response)?.records)
     }
 
     /// Approves or declines a Mosaic record that awaits moderation. An approved record is visible

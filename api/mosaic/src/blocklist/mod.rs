@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
     Cluster,
     entities::{Entities, Transaction},
 };
-use heliograph_mosaic_wire::{PublicKey, Record, Reference};
+use heliograph_mosaic_wire::{PublicKey, Record, Reference, api::ModerationAction};
 use heliograph_server::{Problem, codes};
 use tokio::{
     sync::watch,
@@ -20,10 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    blocklist::{
-        rows::{ModerationAction, moderation_entity},
-        target::ModerationTarget,
-    },
+    blocklist::{rows::moderation_entity, target::ModerationTarget},
     config::MosaicConfig,
     timeout::ClusterTimeout,
 };

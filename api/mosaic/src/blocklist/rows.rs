@@ -6,6 +6,7 @@
 //! ```
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_mosaic_wire::api::{ModerationAction, ModerationLogEntry};
 use serde::{Deserialize, Serialize};
 
 /// The entity kind that stores the blocklist and the moderation log.
@@ -33,27 +34,16 @@ pub(crate) struct BlocklistRow {
 }
 impl Row for BlocklistRow {}
 
-/// An action taken by a moderator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum ModerationAction {
-    Hidden,
-    Removed,
-    Shown,
-    Approved,
-    Declined,
-}
-
 /// An entry of the moderation log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogEntryRow {
+struct LogEntryRow {
     /// The sequence number of the log entry, starting at 1.
-    pub(super) number: u64,
+    number: u64,
     /// The time of the action, in seconds since the Unix epoch.
-    pub(super) time: u64,
-    pub(super) action: ModerationAction,
-    pub(super) key: String,
-    pub(super) reason: String,
+    time: u64,
+    action: ModerationAction,
+    key: String,
+    reason: String,
 }
 impl Row for LogEntryRow {}
 
@@ -104,9 +94,13 @@ pub(crate) fn load_log(
     txn: &mut Transaction<'_>,
     before: u64,
     limit: usize,
-) -> Result<Vec<LogEntryRow>, TxnError> {
+) -> Result<Vec<ModerationLogEntry>, TxnError> {
     let entries = txn.scan::<LogEntryRow>(log_key(before.saturating_sub(1)), "m", limit)?;
-    Ok(entries.into_iter().map(|(_, entry)| entry).collect())
+    let entries =
+        entries.into_iter().map(|(_, LogEntryRow { number, time, action, key, reason })| {
+            ModerationLogEntry { number, time, action, key, reason }
+        });
+    Ok(entries.collect())
 }
 
 fn log_key(number: u64) -> Vec<u8> {

@@ -3,14 +3,20 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::State;
 use heliograph_cluster_api::entities::{EntityId, RowRange};
-use heliograph_server::{HttpResponse, Problem, RequestContext, codes, json_response};
-use http::StatusCode;
+use heliograph_mosaic_wire::api::{
+    ModerationAction, MosaicOutcome, UnapprovedRecord, UnapprovedRecords,
+};
+use heliograph_server::{Json, Problem, codes, problems};
 use metrics::gauge;
-use serde_json::json;
 
 use crate::{
-    blocklist::{Blocklist, rows::ModerationAction, target::ModerationTarget},
+    admin_api::TAG,
+    blocklist::{
+        Blocklist,
+        target::{ModerationTarget, TargetPath},
+    },
     error::MosaicError,
     metrics::UNAPPROVED_RECORDS,
     records::{
@@ -34,6 +40,8 @@ const MAX_PREVIEW_CHARS: usize = 2000;
 /// Interval between updates of the metric that counts the records awaiting a moderator's approval.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
+problems!(DecisionProblems: codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE);
+
 /// Admin service that lists, approves and declines replies from authors who are not users of this
 /// server.
 pub(crate) struct ApprovalQueue {
@@ -44,54 +52,6 @@ pub(crate) struct ApprovalQueue {
 impl ApprovalQueue {
     pub(crate) fn new(blocklist: &Arc<Blocklist>, records: &Arc<RecordStore>) -> Self {
         Self { blocklist: Arc::clone(blocklist), records: Arc::clone(records) }
-    }
-
-    /// Handles `GET unapproved`, which lists the newest records awaiting approval.
-    pub(crate) async fn list_unapproved(
-        &self,
-        _: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let mut records = Vec::new();
-        for (entity, position) in self.scan_unapproved().await? {
-            let Some(StoredRecord { record, received_ms, .. }) =
-                self.records.load_record(&entity, &position).await?
-            else {
-                continue;
-            };
-            let is_text = record.kind().is_printable() && !record.is_compressed();
-            let text: Option<String> = is_text.then(|| {
-                String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
-            });
-            records.push(json!({
-                "id": record.id().to_string(),
-                "author": record.author().to_string(),
-                "since": received_ms / 1000,
-                "bytes": record.payload().len(),
-                "text": text,
-            }));
-        }
-        Ok(json_response(StatusCode::OK, &json!({ "records": records })))
-    }
-
-    /// Handles `POST unapproved/{key}/approve`, which makes a record public.
-    pub(crate) async fn approve(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.moderate(
-            ModerationTarget::from_request(ctx)?,
-            ModerationAction::Approved,
-            Audience::ByKind,
-        )
-        .await
-    }
-
-    /// Handles `POST unapproved/{key}/decline`, with which an operator refuses to make a reply
-    /// public. Only its author and the users that it notifies can read it.
-    pub(crate) async fn decline(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.moderate(
-            ModerationTarget::from_request(ctx)?,
-            ModerationAction::Declined,
-            Audience::Participants,
-        )
-        .await
     }
 
     /// Periodically updates the metric that counts the records awaiting a moderator's approval.
@@ -133,7 +93,7 @@ impl ApprovalQueue {
         target: ModerationTarget,
         action: ModerationAction,
         audience: Audience,
-    ) -> Result<HttpResponse, Problem> {
+    ) -> Result<Json<MosaicOutcome>, Problem> {
         let not_found = || {
             Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.")
         };
@@ -150,6 +110,64 @@ impl ApprovalQueue {
             self.blocklist.record_moderation(action, &target, "").await?;
             self.records.set_audience(&stored.record, audience).await?;
         }
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
+        Ok(Json(MosaicOutcome::Done))
     }
+}
+
+/// List the Mosaic replies that await approval
+///
+/// Replies need approval only if `mosaic.inbox` is `moderated`.
+#[utoipa::path(
+    get, path = "/admin/v1/mosaic/unapproved", tag = TAG,
+    responses((status = 200, description = "The queue.", body = UnapprovedRecords), codes::UNAVAILABLE),
+)]
+pub(crate) async fn list_unapproved_mosaic_records(
+    State(queue): State<Arc<ApprovalQueue>>,
+) -> Result<Json<UnapprovedRecords>, Problem> {
+    let mut records = Vec::new();
+    for (entity, position) in queue.scan_unapproved().await? {
+        let Some(StoredRecord { record, received_ms, .. }) =
+            queue.records.load_record(&entity, &position).await?
+        else {
+            continue;
+        };
+        let is_text = record.kind().is_printable() && !record.is_compressed();
+        let text: Option<String> = is_text.then(|| {
+            String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
+        });
+        records.push(UnapprovedRecord {
+            id: record.id().to_string(),
+            author: record.author().to_string(),
+            since: received_ms / 1000,
+            bytes: record.payload().len(),
+            text,
+        });
+    }
+    Ok(Json(UnapprovedRecords { records }))
+}
+
+/// Make a Mosaic reply public
+#[utoipa::path(
+    post, path = "/admin/v1/mosaic/unapproved/{key}/approve", tag = TAG, params(TargetPath),
+    responses((status = 200, description = "Approved.", body = MosaicOutcome), DecisionProblems),
+)]
+pub(crate) async fn approve_mosaic_record(
+    State(queue): State<Arc<ApprovalQueue>>,
+    target: ModerationTarget,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    queue.moderate(target, ModerationAction::Approved, Audience::ByKind).await
+}
+
+/// Decline to make a Mosaic reply public
+///
+/// Only its author and the users that it notifies can read it.
+#[utoipa::path(
+    post, path = "/admin/v1/mosaic/unapproved/{key}/decline", tag = TAG, params(TargetPath),
+    responses((status = 200, description = "Declined.", body = MosaicOutcome), DecisionProblems),
+)]
+pub(crate) async fn decline_mosaic_record(
+    State(queue): State<Arc<ApprovalQueue>>,
+    target: ModerationTarget,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    queue.moderate(target, ModerationAction::Declined, Audience::Participants).await
 }

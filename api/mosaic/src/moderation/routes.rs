@@ -2,22 +2,27 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::extract::State;
 use heliograph_cluster_api::{
     Cluster,
     entities::{Entities, Transaction},
 };
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_mosaic_wire::api::{
+    BlocklistEntry, HideRequest, ModerationAction, ModerationLogPage, MosaicBlocklist,
+    MosaicOutcome,
+};
+use heliograph_server::{FieldError, Json, Problem, Query, codes};
 use serde::Deserialize;
-use serde_json::json;
 use tokio::time::sleep;
+use utoipa::IntoParams;
 
 use crate::{
+    admin_api::{AdminProblems, TAG, parse_param},
     blobs::store::BlobStore,
     blocklist::{
         Blocklist,
-        rows::{self, ModerationAction, moderation_entity},
-        target::ModerationTarget,
+        rows::{self, moderation_entity},
+        target::{ModerationTarget, TargetPath},
     },
     config::MosaicConfig,
     records::{replace_and_remove, rows::RecordPosition, store::RecordStore},
@@ -32,12 +37,12 @@ const MAX_REASON_CHARS: usize = 200;
 /// Maximum number of moderation log entries in one response.
 const PAGE_SIZE: usize = 200;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct HideRequest {
-    reason: String,
-    #[serde(default)]
-    remove: bool,
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct LogParams {
+    /// Lists only the entries with a lower number.
+    #[param(value_type = Option<u64>)]
+    before: Option<String>,
 }
 
 /// Hides, unhides and removes content for operators.
@@ -66,73 +71,6 @@ impl ModerationService {
         }
     }
 
-    /// Handles `PUT hidden/{key}`, which hides a user, record or blob. With `remove`, the data is
-    /// also deleted permanently.
-    pub(crate) async fn hide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let target = ModerationTarget::from_request(ctx)?;
-        let HideRequest { reason, remove } = ctx.json("Send {\"reason\": \"spam\"}.").await?;
-        if reason.is_empty() || reason.chars().count() > MAX_REASON_CHARS {
-            let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
-            return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
-        }
-        self.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
-        if remove {
-            // Wait before deleting the content. Until a node has loaded the new blocklist, it still
-            // accepts new submissions of that content.
-            sleep(PROPAGATION_DELAY).await;
-            self.remove_target(&target).await?;
-            self.blocklist.record_moderation(ModerationAction::Removed, &target, &reason).await?;
-        }
-        tracing::info!(is_removed = remove, "operator hid Mosaic content");
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
-    /// Handles `DELETE hidden/{key}`, which makes hidden content available again unless it was
-    /// deleted.
-    pub(crate) async fn unhide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let target = ModerationTarget::from_request(ctx)?;
-        self.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
-        tracing::info!("operator unhid Mosaic content");
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
-    /// Handles `GET hidden`, which lists the blocklist entries with their times and reasons.
-    pub(crate) async fn list_hidden(
-        &self,
-        _: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let entries = self
-            .entities
-            .read(&moderation_entity(), self.timeout.deadline(), rows::load_blocklist)
-            .await?;
-        let to_json = |(target, row): &(String, rows::BlocklistRow)| {
-            json!({
-                "key": target,
-                "reason": row.reason,
-                "since": row.since_ms / 1000,
-                "removed": row.is_removed,
-            })
-        };
-        let hidden: Vec<_> = entries.iter().map(to_json).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "hidden": hidden })))
-    }
-
-    /// Handles `GET log?before=NUMBER`, which lists moderation actions, newest first.
-    pub(crate) async fn list_moderation_log(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let before = ctx.query_param("before").map_or(Ok(u64::MAX), |before| before.parse());
-        let before = before.map_err(|_| {
-            let detail = "must be the number of a moderation log entry".into();
-            vec![FieldError { field: "before", code: "invalid", detail }]
-        })?;
-        let page = |txn: &mut Transaction<'_>| rows::load_log(txn, before, PAGE_SIZE);
-        let entries =
-            self.entities.read(&moderation_entity(), self.timeout.deadline(), page).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "entries": entries })))
-    }
-
     async fn remove_target(&self, target: &ModerationTarget) -> Result<(), Problem> {
         match target {
             ModerationTarget::User(user) => {
@@ -146,4 +84,88 @@ impl ModerationService {
         }
         Ok(())
     }
+}
+
+/// Hide a Mosaic user, record or blob
+///
+/// No node serves the data any longer, and new records of a hidden user are rejected. With `remove`,
+/// the stored data is also deleted permanently, which can take several minutes.
+#[utoipa::path(
+    put, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
+    request_body = HideRequest,
+    responses((status = 200, description = "The data is hidden.", body = MosaicOutcome), AdminProblems, codes::BAD_JSON),
+)]
+pub(crate) async fn hide_mosaic_data(
+    State(service): State<Arc<ModerationService>>,
+    target: ModerationTarget,
+    Json(HideRequest { reason, remove }): Json<HideRequest>,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    if reason.is_empty() || reason.chars().count() > MAX_REASON_CHARS {
+        let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
+        return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
+    }
+    service.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+    if remove {
+        // Wait before deleting the content. Until a node has loaded the new blocklist, it still
+        // accepts new submissions of that content.
+        sleep(PROPAGATION_DELAY).await;
+        service.remove_target(&target).await?;
+        service.blocklist.record_moderation(ModerationAction::Removed, &target, &reason).await?;
+    }
+    tracing::info!(is_removed = remove, "operator hid Mosaic content");
+    Ok(Json(MosaicOutcome::Done))
+}
+
+/// Stop hiding a Mosaic user, record or blob
+///
+/// Data that was deleted is not restored.
+#[utoipa::path(
+    delete, path = "/admin/v1/mosaic/hidden/{key}", tag = TAG, params(TargetPath),
+    responses((status = 200, description = "The data is not hidden.", body = MosaicOutcome), AdminProblems),
+)]
+pub(crate) async fn unhide_mosaic_data(
+    State(service): State<Arc<ModerationService>>,
+    target: ModerationTarget,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    service.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
+    tracing::info!("operator unhid Mosaic content");
+    Ok(Json(MosaicOutcome::Done))
+}
+
+/// List the hidden Mosaic users, records and blobs
+#[utoipa::path(
+    get, path = "/admin/v1/mosaic/hidden", tag = TAG,
+    responses((status = 200, description = "The blocklist.", body = MosaicBlocklist), codes::UNAVAILABLE),
+)]
+pub(crate) async fn list_hidden_mosaic_data(
+    State(service): State<Arc<ModerationService>>,
+) -> Result<Json<MosaicBlocklist>, Problem> {
+    let deadline = service.timeout.deadline();
+    let entries =
+        service.entities.read(&moderation_entity(), deadline, rows::load_blocklist).await?;
+    let hidden = entries.into_iter().map(|(key, row)| BlocklistEntry {
+        key,
+        reason: row.reason,
+        since: row.since_ms / 1000,
+        removed: row.is_removed,
+    });
+    Ok(Json(MosaicBlocklist { hidden: hidden.collect() }))
+}
+
+/// List the actions of Mosaic moderators
+#[utoipa::path(
+    get, path = "/admin/v1/mosaic/log", tag = TAG, params(LogParams),
+    responses((status = 200, description = "One page.", body = ModerationLogPage), AdminProblems),
+)]
+pub(crate) async fn list_mosaic_moderation_log(
+    State(service): State<Arc<ModerationService>>,
+    Query(params): Query<LogParams>,
+) -> Result<Json<ModerationLogPage>, Problem> {
+    let detail = "must be the number of a moderation log entry";
+    let before = parse_param("before", params.before.as_deref(), detail, |text| text.parse().ok())?;
+    let page =
+        |txn: &mut Transaction<'_>| rows::load_log(txn, before.unwrap_or(u64::MAX), PAGE_SIZE);
+    let entries =
+        service.entities.read(&moderation_entity(), service.timeout.deadline(), page).await?;
+    Ok(Json(ModerationLogPage { entries }))
 }

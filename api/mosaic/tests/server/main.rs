@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod admin_api;
 mod author_queries;
 mod blobs;
 mod dht;

@@ -8,6 +8,7 @@
 //! - `bootstrap`: DHT entries that list a user's servers or a server's addresses.
 //! - `filter`: record filters for queries.
 //! - `message`: protocol messages. Only this module depends on the protocol version.
+//! - [`api`]: requests and responses of the HTTP API for discovery and administration.
 //!
 //! The layouts follow version 0.8.0 of the specification (`github.com/mikedilger/mosaic-spec`). The
 //! message header follows later pages of the specification, as do all implementations that exchange
@@ -45,6 +46,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+pub mod api;
 mod bootstrap;
 mod certificate;
 mod filter;

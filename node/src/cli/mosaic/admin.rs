@@ -1,7 +1,9 @@
 //! The `heliograph mosaic` commands for operators: user management and moderation.
 
-use heliograph_client::MosaicUser;
-use heliograph_mosaic_wire::Reference;
+use heliograph_mosaic_wire::{
+    Reference,
+    api::{MosaicBlocklist, ServedUsers, UnapprovedRecords},
+};
 use serde_json::json;
 
 use super::args::UserCommand;
@@ -19,7 +21,7 @@ use crate::{
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
     if admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "hidden": entries }));
+        outln!("{}", json!(MosaicBlocklist { hidden: entries }));
         return Ok(());
     }
     if entries.is_empty() {
@@ -41,7 +43,7 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
 pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
     let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
     if admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "records": records }));
+        outln!("{}", json!(UnapprovedRecords { records }));
         return Ok(());
     }
     if records.is_empty() {
@@ -126,11 +128,11 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
     loop {
         let page = client.mosaic_users(cursor.as_deref()).await?;
         if is_first && admin.output == OutputFormat::Text {
-            match (&page.serves[..], page.users.is_empty()) {
-                ("added", true) => {
+            match (page.serves, page.users.is_empty()) {
+                (ServedUsers::Allowlist, true) => {
                     outln!("no users have been added, so the server accepts no records")
                 }
-                ("added", false) => {}
+                (ServedUsers::Allowlist, false) => {}
                 _ => outln!(
                     "the server is open to all users; set `mosaic.users = \"allowlist\"` to \
                      restrict it to the listed users"
@@ -138,18 +140,20 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
             }
         }
         is_first = false;
-        for MosaicUser { key, since, until } in page.users {
-            let expiry =
-                match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs())) {
-                    None => String::new(),
-                    Some(0) => ", expired".to_owned(),
-                    Some(remaining) => format!(", {} left", format_duration(remaining)),
-                };
+        for user in page.users {
+            let expiry = match user
+                .until
+                .map(|until| until.saturating_sub(clock::since_epoch().as_secs()))
+            {
+                None => String::new(),
+                Some(0) => ", expired".to_owned(),
+                Some(remaining) => format!(", {} left", format_duration(remaining)),
+            };
             match admin.output {
-                OutputFormat::Text => outln!("{key}  {} ago{expiry}", format_age(since)),
-                OutputFormat::Json => {
-                    outln!("{}", json!({ "key": key, "since": since, "until": until }))
+                OutputFormat::Text => {
+                    outln!("{}  {} ago{expiry}", user.key, format_age(user.since))
                 }
+                OutputFormat::Json => outln!("{}", json!(user)),
             }
         }
         cursor = page.next;
