@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::FastRng;
-
 /// Size limits and timeouts for WebSocket connections.
 #[derive(Debug, Clone)]
 pub struct WebSocketConfig {
@@ -46,10 +44,8 @@ impl Default for WebSocketConfig {
 impl WebSocketConfig {
     /// Returns a random Ping interval, so that connections opened together do not ping at the same
     /// time.
-    pub(crate) fn jittered_ping_interval(&self, rng: &mut FastRng) -> Duration {
-        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let interval_ms =
-            rng.next_in_range(millis(self.min_ping_interval), millis(self.max_ping_interval));
-        Duration::from_millis(interval_ms)
+    pub(crate) fn jittered_ping_interval(&self) -> Duration {
+        let spread = self.max_ping_interval.saturating_sub(self.min_ping_interval);
+        self.min_ping_interval + spread.mul_f64(rand::random())
     }
 }

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    Cleanup, ConnectionHost, FastRng, Protocol, SendBuffer, WebSocketConfig, buffer_pool,
+    Cleanup, ConnectionHost, Protocol, SendBuffer, WebSocketConfig, buffer_pool,
     codec::{CloseCode, DecodeEvent, Decoder, EndpointRole, Flow, ProtocolError},
     metrics::{self, CLOSES},
 };
@@ -71,7 +71,6 @@ pub struct WebSocketConnection<S, H> {
     /// The server that hosts this connection. It tracks the memory used by incomplete input and
     /// unsent output, and signals when the node is draining.
     host: H,
-    rng: FastRng,
     /// Time since which writes have been blocked with no sign that the peer is reading.
     stalled_since: Option<Instant>,
     /// Whether a write has failed. Data that the peer already sent is still read.
@@ -99,10 +98,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         config: Arc<WebSocketConfig>,
         protocol: Box<dyn Protocol>,
         host: H,
-        mut rng: FastRng,
     ) -> Self {
-        let next_ping_at = Instant::now() + config.jittered_ping_interval(&mut rng);
-        let out = SendBuffer::new(rng.next_u64());
+        let next_ping_at = Instant::now() + config.jittered_ping_interval();
+        let out = SendBuffer::new(rand::random());
         Self {
             stream,
             decoder: Decoder::new(EndpointRole::Server, config.max_message_bytes),
@@ -112,7 +110,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             out,
             partial_message_since: None,
             host,
-            rng,
             stalled_since: None,
             write_failed: false,
             throttled_until: None,
@@ -130,7 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         // Check whether the node is draining only once, outside the loop, because the check takes
         // two locks that all connections share. If a drain starts later, it wakes this task.
         if let DrainState::NotDraining = self.drain_state
-            && let Poll::Ready(drain_at) = self.host.poll_drain(&mut self.rng, cx)
+            && let Poll::Ready(drain_at) = self.host.poll_drain(cx)
         {
             self.drain_state = DrainState::Scheduled(drain_at);
         }
@@ -510,7 +507,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 return TimerOutcome::Disconnect;
             }
             self.out.push_ping();
-            self.next_ping_at = now + self.config.jittered_ping_interval(&mut self.rng);
+            self.next_ping_at = now + self.config.jittered_ping_interval();
         }
         TimerOutcome::Continue
     }
@@ -636,7 +633,7 @@ mod tests {
             true
         }
 
-        fn poll_drain(&mut self, _: &mut FastRng, _: &mut Context<'_>) -> Poll<Instant> {
+        fn poll_drain(&mut self, _: &mut Context<'_>) -> Poll<Instant> {
             Poll::Pending
         }
     }
@@ -652,11 +649,8 @@ mod tests {
         protocol: Box<dyn Protocol>,
     ) -> (WebSocketConnection<DuplexStream, UnlimitedHost>, DuplexStream) {
         let (server, client) = duplex(SOCKET_BUFFER_BYTES);
-        let (config, rng) = (Arc::new(WebSocketConfig::default()), FastRng::from_os_rng());
-        (
-            WebSocketConnection::new(server, &Bytes::new(), config, protocol, UnlimitedHost, rng),
-            client,
-        )
+        let config = Arc::new(WebSocketConfig::default());
+        (WebSocketConnection::new(server, &Bytes::new(), config, protocol, UnlimitedHost), client)
     }
 
     /// Reads `chunk_bytes` at a time at the simulated speed and answers Pings. Returns the number

@@ -39,7 +39,6 @@ mod connection;
 pub mod fuzz;
 pub mod metrics;
 mod protocol;
-mod rng;
 mod send_buffer;
 mod tunnel;
 
@@ -50,7 +49,6 @@ pub use buffer_pool::{return_write_buffer, take_write_buffer, with_read_buffer};
 pub use config::WebSocketConfig;
 pub use connection::WebSocketConnection;
 pub use protocol::{Cleanup, ConnectionHost, Protocol};
-pub use rng::FastRng;
 pub use send_buffer::SendBuffer;
 pub use tunnel::{MessageLenFn, Tunnel};
 

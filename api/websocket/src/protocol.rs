@@ -8,7 +8,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    FastRng, SendBuffer,
+    SendBuffer,
     codec::{CloseCode, Flow},
 };
 
@@ -106,5 +106,5 @@ pub trait ConnectionHost: Send {
 
     /// Polls whether the node has started to drain its client connections. Returns `Ready` once,
     /// with the time at which this connection should close.
-    fn poll_drain(&mut self, rng: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant>;
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<Instant>;
 }

@@ -21,6 +21,10 @@ use heliograph_storage::{
     Error, FileSnapshots, GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore,
     SnapshotStore, StateStore,
 };
+use rand_xoshiro::{
+    SplitMix64,
+    rand_core::{Rng as _, SeedableRng as _},
+};
 
 const GROUPS: u32 = 16;
 const MAILBOXES: u64 = 10_000;
@@ -47,8 +51,8 @@ impl Node {
         let groups = groups.collect::<Result<_, _>>()?;
         println!("open: {open_report:?} in {:?}, {}", started.elapsed(), memory_usage());
         // Use random bytes so that compression cannot affect the results.
-        let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-        let value = (0..VALUE_BYTES).map(|_| splitmix64(&mut random) as u8).collect();
+        let mut random = SplitMix64::seed_from_u64(1);
+        let value = (0..VALUE_BYTES).map(|_| random.next_u64() as u8).collect();
         Ok(Self { store, groups, value })
     }
 
@@ -73,8 +77,8 @@ impl Node {
 /// Builds a key with the same layout as the key of a stored message. The parts are: slot (the hash
 /// bucket that selects the shard), mailbox hash, row kind, priority and sequence number.
 fn key(number: u64) -> Bytes {
-    let mut mailbox = number % MAILBOXES;
-    let hash = splitmix64(&mut mailbox);
+    let mailbox = number % MAILBOXES;
+    let hash = scramble(mailbox);
     let mut key = BytesMut::with_capacity(36);
     key.put_u16((hash >> 52) as u16);
     key.put_u64(hash);
@@ -85,12 +89,9 @@ fn key(number: u64) -> Bytes {
     key.freeze()
 }
 
-fn splitmix64(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+/// Maps a number to a pseudo-random one.
+fn scramble(number: u64) -> u64 {
+    SplitMix64::seed_from_u64(number).next_u64()
 }
 
 #[allow(clippy::disallowed_methods, reason = "this program measures real elapsed time")]
@@ -129,9 +130,9 @@ fn open(dir: &Path, cache_mib: u64) -> Result<(), Error> {
     println!("open: {}", disk_usage(&node));
     let started = now();
     let mut found = 0;
-    let mut random = 7;
+    let mut random = SplitMix64::seed_from_u64(7);
     for _ in 0..20_000 {
-        let number = splitmix64(&mut random) % 1_000_000;
+        let number = random.next_u64() % 1_000_000;
         let group = (number / CHECKPOINT_ROWS) as usize % GROUPS as usize;
         found += usize::from(node.groups[group].read().get(&key(number))?.is_some());
     }
@@ -164,10 +165,10 @@ fn checkpoint(dir: &Path) -> Result<(), Error> {
 /// Reads from a second Raft group until `done` is set, and returns the highest read latency.
 fn max_read_latency(node: &Node, done: &std::sync::atomic::AtomicBool) -> Duration {
     let mut max_latency = Duration::ZERO;
-    let mut random = 3;
+    let mut random = SplitMix64::seed_from_u64(3);
     while !done.load(std::sync::atomic::Ordering::Relaxed) {
         let started = now();
-        let _ = node.groups[1].read().get(&key(splitmix64(&mut random) % 1_000_000));
+        let _ = node.groups[1].read().get(&key(random.next_u64() % 1_000_000));
         max_latency = max_latency.max(started.elapsed());
     }
     max_latency
@@ -208,11 +209,9 @@ fn relay(dir: &Path, mib: u64, content_bytes: usize) -> Result<(), Error> {
     let mut parts = [0; GROUPS as usize];
     for number in 0..messages {
         let mailbox = number % 1_000;
-        let mut hash = mailbox;
-        let hash = splitmix64(&mut hash);
+        let hash = scramble(mailbox);
         let group = (hash >> 52) as usize % GROUPS as usize;
-        let mut random = number;
-        let random = splitmix64(&mut random);
+        let random = scramble(number);
         let row = |kind: &[u8], rest: &[u8]| {
             let slot = ((hash >> 52) as u16).to_be_bytes();
             Bytes::from([&slot[..], kind, &hash.to_be_bytes(), &random_bytes(hash), rest].concat())
@@ -247,8 +246,8 @@ fn relay(dir: &Path, mib: u64, content_bytes: usize) -> Result<(), Error> {
     Ok(())
 }
 
-fn random_bytes(mut seed: u64) -> [u8; 8] {
-    splitmix64(&mut seed).to_be_bytes()
+fn random_bytes(seed: u64) -> [u8; 8] {
+    scramble(seed).to_be_bytes()
 }
 
 fn snapshot(dir: &Path) -> Result<(), Error> {

@@ -6,7 +6,6 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_tasks::Supervisor;
-use heliograph_websocket::FastRng;
 use parking_lot::{Mutex, RwLock};
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -86,14 +85,13 @@ impl DrainRound {
 
     /// Returns the time at which the calling WebSocket should close during a drain. Each call takes
     /// the next interval of the schedule and picks a random time within it.
-    pub(crate) fn next_close_time(&self, entropy: &mut FastRng) -> Instant {
+    pub(crate) fn next_close_time(&self) -> Instant {
         let now = Instant::now();
         let mut schedule = self.schedule.lock();
         let Some(schedule) = schedule.as_mut() else { return now };
         let slot_start = schedule.next.max(now);
         schedule.next = slot_start + schedule.interval;
-        let micros = u64::try_from(schedule.interval.as_micros()).unwrap_or(u64::MAX);
-        slot_start + Duration::from_micros(entropy.next_in_range(0, micros))
+        slot_start + schedule.interval.mul_f64(rand::random())
     }
 }
 
@@ -134,7 +132,7 @@ impl ConnectionContext {
         let round = Arc::clone(&self.round);
         async move {
             round.closing.cancelled().await;
-            let close_at = round.next_close_time(&mut FastRng::from_os_rng());
+            let close_at = round.next_close_time();
             // The timer is boxed so that idle connections do not pay for its size.
             Box::pin(tokio::time::sleep_until(close_at)).await;
         }
@@ -246,13 +244,12 @@ mod tests {
             let drain = DrainController::new(CancellationToken::new());
             let (round, start) = (drain.current(), Instant::now());
             let sockets: Vec<_> = (0..count).map(|_| drain.track_connection()).collect();
-            let mut entropy = FastRng::from_os_rng();
             let draining = async {
                 round.closing().await;
                 let mut latest = start;
                 let interval = MAX_CLOSE_INTERVAL.min(window / count);
                 for (index, socket) in (0..count).zip(sockets) {
-                    let close_at = round.next_close_time(&mut entropy);
+                    let close_at = round.next_close_time();
                     assert!(
                         close_at >= start + interval * index,
                         "the close time should not be before its slot"
@@ -297,6 +294,6 @@ mod tests {
         shutdown.cancel();
         round.closing().await;
         assert!(drain.is_draining());
-        assert_eq!(round.next_close_time(&mut FastRng::from_os_rng()), Instant::now());
+        assert_eq!(round.next_close_time(), Instant::now());
     }
 }

@@ -11,10 +11,9 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_websocket::{self as websocket, FastRng};
+use heliograph_websocket as websocket;
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use metrics::counter;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
 use tower_http::cors::{AllowHeaders, Any, CorsLayer};
@@ -51,7 +50,6 @@ struct Policy {
     /// Whether any origin may call the API. This is safe because requests are authorized by a
     /// header, never by a cookie.
     cors_enabled: bool,
-    entropy: Mutex<FastRng>,
 }
 
 impl Dispatcher {
@@ -69,8 +67,7 @@ impl Dispatcher {
         if cors_enabled {
             router = router.layer(cors_layer());
         }
-        let entropy = Mutex::new(FastRng::from_os_rng());
-        let policy = Arc::new(Policy { routes, cors_enabled, entropy });
+        let policy = Arc::new(Policy { routes, cors_enabled });
         // `with_state` builds the services now, instead of once per request.
         let router = router
             .layer(middleware::from_fn_with_state(Arc::clone(&policy), around))
@@ -272,14 +269,13 @@ impl Policy {
             let name = HeaderValue::from_static(protocol.name);
             response_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, name);
         }
-        let (config, entropy) = (Arc::clone(&protocol.config), self.entropy.lock().fork());
+        let config = Arc::clone(&protocol.config);
         let cpu = protocol.cpu.clone();
         let on_upgrade =
             Box::new(move |stream, read_buf: Bytes, conn: ConnectionContext| -> BoxFuture<_> {
                 let host = upgrade::WebSocketHost::new(conn, permit);
-                let connection = websocket::WebSocketConnection::new(
-                    stream, &read_buf, config, handler, host, entropy,
-                );
+                let connection =
+                    websocket::WebSocketConnection::new(stream, &read_buf, config, handler, host);
                 cpu.limit(client_addr, Box::pin(connection))
             });
         response.extensions_mut().insert(PendingUpgrade::new(on_upgrade));

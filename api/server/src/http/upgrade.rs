@@ -11,7 +11,7 @@ use std::{
 use base64::Engine as _;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_websocket::{self as websocket, ConnectionHost, FastRng, accept_key};
+use heliograph_websocket::{self as websocket, ConnectionHost, accept_key};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Version, header,
     request::Parts,
@@ -156,8 +156,8 @@ impl ConnectionHost for WebSocketHost {
         self.reservation.try_resize(bytes).is_ok()
     }
 
-    fn poll_drain(&mut self, entropy: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant> {
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<Instant> {
         ready!(self.closing.as_mut().poll(cx));
-        Poll::Ready(self.round.next_close_time(entropy))
+        Poll::Ready(self.round.next_close_time())
     }
 }
