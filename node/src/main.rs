@@ -26,7 +26,7 @@ mod telemetry;
 use std::process::ExitCode;
 
 use crate::{
-    cli::{Command, dev::DevArgs},
+    cli::{Command, dev::DevArgs, generate::ConfigCommand},
     exit::ExitError,
 };
 
@@ -68,6 +68,10 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Devices(args) => cli::devices::run(&args),
         Command::Mesh(args) => cli::mesh::run(&args),
         Command::Mosaic(args) => cli::mosaic::run(&args),
+        Command::Config(ConfigCommand::Schema) => {
+            cli::generate::print_config_schema();
+            Ok(())
+        }
         Command::Completions(args) => cli::generate::print_completions(&args),
         Command::Manual(args) => cli::generate::write_man_pages(&args),
         Command::StateDigest(args) => cli::state_digest::run(&args),

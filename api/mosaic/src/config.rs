@@ -64,7 +64,9 @@ impl Default for StorageLimits {
 }
 
 /// The policy that selects which users this server stores data for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum UserPolicy {
     /// The server accepts data from any user.
@@ -79,7 +81,9 @@ pub enum UserPolicy {
 /// record is addressed to one of the server's users.
 ///
 /// That user and the record's author can always read the record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum InboxPolicy {
     /// Any client can read the replies that users of this server receive from other authors.

@@ -4,19 +4,21 @@ use askama::Template;
 use serde::{Deserialize, Serialize};
 
 /// Optional operator details and map settings for the web app.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct OperatorInfo {
-    /// Page heading, shown instead of "Heliograph".
+    /// The page heading and the name of the installed web app, shown instead of "Heliograph".
     pub name: Option<String>,
     /// The operator's email address, or an `https://` URL of a contact page.
     pub contact: Option<String>,
     /// Terms of service, as plain text or an `https://` URL.
     pub terms: Option<String>,
-    /// URL template for map tiles, such as `https://tiles.example.org/{z}/{x}/{y}.png`. The map is
-    /// disabled if this is not set.
+    /// URL template for map tiles, such as `https://tiles.example.org/{z}/{x}/{y}.png`. The map of
+    /// radios is disabled if this is not set. The tile server sees each visitor's IP address and
+    /// the area that they view.
     pub map_tiles: Option<String>,
     /// Attribution shown next to the map, as required by the tile server's terms.
+    #[schemars(extend("x-renamed-from" = "operator.map-credit"))]
     pub map_attribution: Option<String>,
 }
 

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use crate::{AckPolicy, RegistrationPolicy, model::DEFAULT_MAX_CONTENT_BYTES};
+use crate::{
+    AckPolicy, RegistrationPolicy,
+    settings::{DEFAULT_DEDUP_WINDOW_MS, defaults},
+};
 
 /// The limits and permissions that frontends report to clients and enforce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,41 +68,29 @@ pub struct ClientPolicy {
 /// The policy that applies if the operator configures nothing.
 impl Default for ClientPolicy {
     fn default() -> Self {
-        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
         Self {
-            max_content_bytes: DEFAULT_MAX_CONTENT_BYTES,
-            // The specification of the MOSA client protocol prescribes a default time to live of 30
-            // days.
-            default_ttl: 30 * DAY,
-            max_ttl: 90 * DAY,
-            // A phone sends fewer than 10 requests per second, and a gateway for 100 devices sends
-            // fewer than 1,000. The default rate limit is higher than both, so it only stops
-            // clients that misbehave.
-            requests_per_second: 2_000,
-            requests_burst: 10_000,
-            dedup_window: Duration::from_secs(60 * 60),
-            max_mailbox_messages: 10_000,
-            max_mailbox_bytes: 64 * 1024 * 1024,
-            registration: RegistrationPolicy::Open,
-            files_enabled: true,
-            ephemeral_frames_enabled: true,
-            push_enabled: true,
-            device_rate: 0,
-            link_rate: 0,
-            // The default registration rate limit is enough for a family or a small office. The
-            // shared IP address of a school or proxy needs a higher limit.
-            registrations_per_hour: 20,
-            registrations_burst: 10,
-            // The default connection limit allows 200 people with one phone each to share an IP
-            // address.
-            max_connections_per_address: 200,
-            max_sender_messages: 5_000,
-            max_sender_bytes: 64 * 1024 * 1024,
-            // The default file quota of a sender is enough for two files of the maximum size.
-            max_sender_file_bytes: 4 * 1024 * 1024 * 1024,
-            // The clock of a phone without network time is rarely off by more than a few minutes.
-            max_timestamp_skew: Duration::from_secs(300),
-            acknowledgement: AckPolicy::Pong,
+            max_content_bytes: usize::try_from(defaults::MESSAGE_SIZE).unwrap_or(usize::MAX),
+            default_ttl: Duration::from_millis(defaults::DEFAULT_TTL),
+            max_ttl: Duration::from_millis(defaults::MAX_TTL),
+            requests_per_second: defaults::REQUESTS_PER_SECOND,
+            requests_burst: defaults::REQUESTS_BURST,
+            dedup_window: Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS),
+            max_mailbox_messages: defaults::MAILBOX_MESSAGES,
+            max_mailbox_bytes: defaults::MAILBOX_SIZE,
+            registration: defaults::REGISTRATION,
+            files_enabled: defaults::FILES,
+            ephemeral_frames_enabled: defaults::EPHEMERAL_FRAMES,
+            push_enabled: defaults::PUSH,
+            device_rate: defaults::DEVICE_BANDWIDTH,
+            link_rate: defaults::CONNECTION_BANDWIDTH,
+            registrations_per_hour: defaults::REGISTRATIONS_PER_HOUR,
+            registrations_burst: defaults::REGISTRATIONS_BURST,
+            max_connections_per_address: defaults::CONNECTIONS_PER_ADDRESS,
+            max_sender_messages: defaults::SENDER_MESSAGES,
+            max_sender_bytes: defaults::SENDER_SIZE,
+            max_sender_file_bytes: defaults::SENDER_FILES_SIZE,
+            max_timestamp_skew: Duration::from_millis(defaults::TIMESTAMP_SKEW),
+            acknowledgement: defaults::ACKNOWLEDGEMENT,
             has_quota_overrides: false,
         }
     }

@@ -8,6 +8,7 @@
 //! - [`entities`]: transactional rows for all other replicated application state.
 //! - [`blobs`]: data that is too large for a row.
 //! - [`admin`]: cluster status and operator commands.
+//! - [`settings`]: the definitions of the cluster settings.
 //! - [`model`]: identifiers, priorities and messages.
 //! - [`base64`]: the encoding of binary data in JSON.
 //!
@@ -39,7 +40,7 @@ pub mod model;
 mod quota;
 mod recovery_codes;
 mod relay;
-mod settings;
+pub mod settings;
 mod size;
 mod subnet;
 mod traces;

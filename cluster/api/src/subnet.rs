@@ -5,8 +5,9 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 /// An IPv4 or IPv6 network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(extend("x-type" = "network", "pattern" = "^[0-9a-fA-F.:]+(/[0-9]+)?$"))]
 pub struct Subnet {
     address: IpAddr,
     prefix_len: u8,

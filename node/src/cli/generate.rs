@@ -1,13 +1,14 @@
-//! Generates man pages and shell completion scripts for packages.
+//! Generates man pages, shell completion scripts and the schema of the configuration file.
 
 use std::{io, path::PathBuf};
 
 use anyhow::Context as _;
-use clap::Args;
+use clap::{Args, Subcommand};
 use clap_complete::Shell;
 
 use crate::{
-    cli::command,
+    cli::{command, console::outln},
+    config,
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -23,6 +24,18 @@ pub(crate) struct CompletionsArgs {
 pub(crate) struct ManPagesArgs {
     /// Output directory, which receives one man page per command
     dir: PathBuf,
+}
+
+/// The subcommands of `config`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Print the JSON Schema of the configuration file
+    Schema,
+}
+
+/// Prints the JSON Schema of the configuration file.
+pub(crate) fn print_config_schema() {
+    outln!("{:#}", *config::SCHEMA);
 }
 
 /// Prints the completion script for the selected shell.

@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
         "Use a cluster as a client",
         &["send", "receive", "file", "contact", "link", "recovery", "mosaic", "radio"],
     ),
-    ("Other commands", &["completions", "help"]),
+    ("Other commands", &["config", "completions", "help"]),
 ];
 
 /// Maximum number of examples in the help of a command that has subcommands. The help of each
@@ -126,6 +126,7 @@ const EXAMPLES: &[&str] = &[
     "mosaic log",
     "radio",
     "radio --name Echo --auto-reply 'Got it'",
+    "config schema > heliograph.schema.json",
     "completions bash > /etc/bash_completion.d/heliograph",
     "manual man",
     "state-digest /var/lib/heliograph",

@@ -33,7 +33,7 @@ use crate::{
         dev::DevArgs,
         devices::DevicesArgs,
         doctor::DoctorArgs,
-        generate::{CompletionsArgs, ManPagesArgs},
+        generate::{CompletionsArgs, ConfigCommand, ManPagesArgs},
         init_tls::InitTlsArgs,
         mesh::MeshArgs,
         mosaic::MosaicArgs,
@@ -102,6 +102,9 @@ pub(crate) enum Command {
     Devices(DevicesArgs),
     /// Manage Meshtastic gateways and the plans of web users
     Mesh(MeshArgs),
+    /// Describe the configuration file
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Print a shell completion script
     Completions(CompletionsArgs),
     /// Generate man pages for packaging

@@ -8,38 +8,7 @@ use std::fmt;
 
 use figment::value::{Dict, Value};
 
-/// Configuration keys that were renamed after release 0.2, as `(deprecated name, current name)`.
-///
-/// If a key is inside a TOML array of tables, such as `mesh.issuers`, it is renamed in every table
-/// of the array.
-pub(super) const RENAMED_KEYS: &[(&str, &str)] = &[
-    ("client.connections-max", "client.max-connections"),
-    ("client.memory-max", "client.max-memory"),
-    ("health.watchers", "metrics.allowed-cidrs"),
-    ("limits.connections-by-address", "limits.connections-per-address"),
-    ("limits.live-frames", "limits.ephemeral-frames"),
-    ("limits.newcomers-room", "limits.new-device-disk-share"),
-    ("limits.newcomers-share", "limits.new-device-share"),
-    ("limits.ttl-default", "limits.default-ttl"),
-    ("limits.ttl-max", "limits.max-ttl"),
-    ("mesh.hops-max", "mesh.max-hops"),
-    ("mesh.issuers.keys-url", "mesh.issuers.jwks-url"),
-    ("mesh.networks", "mesh.allowed-private-networks"),
-    ("mesh.refused-words", "mesh.blocked-words"),
-    ("mosaic.dht", "mosaic.dht-bootstrap-nodes"),
-    ("operator.map-credit", "operator.map-attribution"),
-    ("push.networks", "push.allowed-private-networks"),
-    ("shutdown.deadline", "shutdown.timeout"),
-    ("shutdown.notice", "shutdown.delay"),
-    ("storage.disk-free-min", "storage.min-free-disk"),
-    ("storage.key-epoch", "storage.key-rotation-interval"),
-    ("traces.ratio", "traces.sample-ratio"),
-];
-
-/// The configuration values that were renamed after release 0.2. Each entry holds the configuration
-/// key, its deprecated value, and the value that replaces it.
-pub(super) const RENAMED_VALUES: &[(&str, &str, &str)] =
-    &[("mosaic.users", "added", "allowlist"), ("mosaic.users", "everybody", "everyone")];
+use super::schema::KEYS;
 
 /// The configuration key whose value is a list of other configuration keys. Deprecated key names in
 /// that list must be translated too.
@@ -85,21 +54,31 @@ impl fmt::Display for Deprecation {
     }
 }
 
+/// Returns the renamed configuration keys, as `(deprecated name, current name)`.
+pub(super) fn renamed_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
+    KEYS.iter().filter_map(|key| Some((key.deprecated_name()?, key.name.as_str())))
+}
+
+/// Returns the renamed values, as `(key, deprecated value, current value)`.
+pub(super) fn renamed_values() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    KEYS.iter().flat_map(|key| key.deprecated_values().map(|(old, new)| (&*key.name, old, new)))
+}
+
 /// Replaces the deprecated keys and values in `config` and returns the replacements made.
 ///
 /// # Errors
 /// Returns the first deprecated key whose replacement is set as well.
 pub(super) fn translate(config: &mut Value) -> Result<Vec<Deprecation>, Deprecation> {
     let mut found = Vec::new();
-    for &(old, new) in RENAMED_KEYS {
+    for (old, new) in renamed_keys() {
         match rename_key(config, old, new) {
             Ok(true) => found.push(Deprecation::Key { old, new }),
             Ok(false) => {}
             Err(BothSet) => return Err(Deprecation::Key { old, new }),
         }
     }
-    let key_names = RENAMED_KEYS.iter().map(|&(old, new)| (IGNORE_DRIFT, old, new));
-    for (key, old, new) in RENAMED_VALUES.iter().copied().chain(key_names) {
+    let key_names = renamed_keys().map(|(old, new)| (IGNORE_DRIFT, old, new));
+    for (key, old, new) in renamed_values().chain(key_names) {
         if find_mut(config, key).is_some_and(|value| replace_value(value, old, new)) {
             found.push(Deprecation::Value { key, old, new });
         }
@@ -121,7 +100,8 @@ pub(super) fn key_as_written(key: &str, deprecations: &[Deprecation]) -> String 
 struct BothSet;
 
 /// Renames the configuration key `old` to `new` inside `parent`. Both are paths such as
-/// `limits.ttl-max`. Returns `true` if `old` was set.
+/// `limits.ttl-max`. Inside an array of tables, the key is renamed in every table. Returns `true`
+/// if `old` was set.
 fn rename_key(parent: &mut Value, old: &str, new: &str) -> Result<bool, BothSet> {
     let table = match parent {
         Value::Dict(_, table) => table,

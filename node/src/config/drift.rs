@@ -14,7 +14,7 @@ use std::{
 };
 
 use heliograph_cluster::{ClusterSettings, MemberState, Topology};
-use heliograph_cluster_api::Setting;
+use heliograph_cluster_api::{Setting, settings::DEFINITIONS};
 use serde::{Deserialize, Serialize};
 
 use super::Config;
@@ -29,54 +29,22 @@ const SHARDS: &str = "cluster.shards";
 const MEMBERS: &str = "cluster.members";
 const ZONE: &str = "cluster.members.zone";
 const DEDUP_WINDOW: &str = "limits.dedup-window";
-const PUSH: &str = "push.enabled";
 
-/// The configuration keys that are applied only when a cluster is first formed or a node joins it.
-/// Changing them in the file later has no effect.
+/// Returns the configuration keys that are applied only when a cluster is first formed or a node
+/// joins it. Changing them in the file later has no effect.
 ///
 /// The addresses of nodes are not in this list. For those, a node's own configuration file
 /// overrides the value stored in the cluster.
-pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
-    REPLICAS,
-    SHARDS,
-    MEMBERS,
-    ZONE,
-    DEDUP_WINDOW,
-    PUSH,
-    "calls.stun-urls",
-    "calls.turn-urls",
-    "client.acknowledgement",
-    "client.registration",
-    "client.timestamp-skew",
-    "limits.banned-networks",
-    "limits.connections-per-address",
-    "limits.default-ttl",
-    "limits.ephemeral-frames",
-    "limits.files",
-    "limits.mailbox-messages",
-    "limits.mailbox-size",
-    "limits.max-ttl",
-    "limits.message-size",
-    "limits.new-device-disk-share",
-    "limits.new-device-share",
-    "limits.registrations-burst",
-    "limits.registrations-per-hour",
-    "limits.requests-burst",
-    "limits.requests-per-second",
-    "limits.sender-files-size",
-    "limits.sender-messages",
-    "limits.sender-share",
-    "limits.sender-size",
-    "limits.shared-networks",
-    "limits.unregistered-messages",
-    "limits.unregistered-size",
-];
+pub(crate) fn bootstrap_keys() -> impl Iterator<Item = &'static str> {
+    let settings = DEFINITIONS.iter().map(|definition| definition.key);
+    [REPLICAS, SHARDS, MEMBERS, ZONE, DEDUP_WINDOW].into_iter().chain(settings)
+}
 
 /// A value in a node's configuration that differs from the value that the cluster actually uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
     /// The configuration key whose value differs from the value that the cluster uses. It is one of
-    /// [`BOOTSTRAP_KEYS`].
+    /// [`bootstrap_keys`].
     pub(crate) key: &'static str,
     /// A sentence for the operator that states the configured value and the value that the cluster
     /// actually uses.
@@ -132,9 +100,11 @@ impl EffectiveConfig {
         let mut saved: Self = serde_json::from_slice(&json).ok()?;
         // Translate deprecated setting names to the current names, because an older release may
         // have written the file.
-        for (old, new) in Setting::RENAMED {
-            if let Some(value) = saved.settings.remove(*old) {
-                saved.settings.insert((*new).to_owned(), value);
+        for definition in DEFINITIONS {
+            for old in definition.deprecated_names {
+                if let Some(value) = saved.settings.remove(*old) {
+                    saved.settings.insert(definition.name().to_owned(), value);
+                }
             }
         }
         Some(saved)
@@ -227,8 +197,8 @@ impl EffectiveConfig {
 
     fn setting_drift(&self, config: &Config) -> Vec<Drift> {
         let configured = setting_values(&config.initial_settings());
-        let drift = config.explicit_keys.iter().filter_map(|&key| {
-            let name = setting_name(key);
+        let drift = config.settings.iter().filter_map(|setting| {
+            let (key, name) = (setting.definition().key, setting.name());
             let (configured, effective) = (configured.get(name)?, self.settings.get(name)?);
             let value = if configured.contains(' ') { "NETWORK,..." } else { configured };
             (configured != effective).then(|| Drift {
@@ -246,11 +216,6 @@ impl EffectiveConfig {
 
 fn format_difference(key: &str, configured: &str, effective: &str) -> String {
     format!("`{key}` is {configured}, but {effective} is in force.")
-}
-
-/// Returns the name that `cluster set` uses for a key.
-fn setting_name(key: &str) -> &str {
-    if key == PUSH { "push" } else { key.rsplit('.').next().unwrap_or(key) }
 }
 
 /// Returns the value of each cluster setting, by name, as text that can be compared and logged.
@@ -288,7 +253,6 @@ mod tests {
     use heliograph_cluster_api::RegistrationPolicy;
 
     use super::*;
-    use crate::config::LimitsSection;
 
     const ONE_MEMBER: &str = "replicas = 1\nmembers = [{ id = 1, address = \"a:7400\" }]";
     const TWO_MEMBERS: &str = "replicas = 1\nmembers = [{ id = 1, address = \"a:7400\", zone = \"east\" }, \
@@ -342,16 +306,20 @@ mod tests {
 
     #[test]
     fn every_configurable_cluster_setting_is_checked_for_drift() {
-        let names: BTreeSet<_> = BOOTSTRAP_KEYS.iter().map(|key| setting_name(key)).collect();
-        let settings = Setting::ALL.iter().map(|(name, _)| *name);
-        let without_key: Vec<_> = settings.filter(|name| !names.contains(name)).collect();
-        assert_eq!(without_key, ["device-bandwidth", "connection-bandwidth", "pong-retention"]);
-        for name in toml::Table::try_from(LimitsSection::default()).unwrap().keys() {
-            assert!(BOOTSTRAP_KEYS.contains(&format!("limits.{name}").as_str()), "{name}");
+        let topology = bootstrapped_topology(&config(ONE_MEMBER, "", &[]));
+        for definition in DEFINITIONS {
+            let texts = ["off", "closed", "explicit", "111", "7", "1MiB", "2MiB", "1m", "31days"];
+            let lists = ["192.0.2.0/24", "stun:a", "turn:a"];
+            let parsed =
+                texts.into_iter().chain(lists).filter_map(|text| definition.parse(text).ok());
+            let mut changed =
+                parsed.filter(|it| it.validate().is_ok() && *it != definition.default);
+            let mut config = config(ONE_MEMBER, "", &[]);
+            config.settings = vec![changed.next().expect(definition.key)];
+            assert_eq!(drifted_keys(&topology, &config), [definition.key]);
         }
-        let all = serde_json::to_value(config(ONE_MEMBER, "", &[])).unwrap();
-        for key in BOOTSTRAP_KEYS.iter().filter(|key| **key != ZONE) {
-            assert!(all.pointer(&format!("/{}", key.replace('.', "/"))).is_some(), "{key}");
+        for key in bootstrap_keys() {
+            assert!(crate::config::schema::Key::find(key).is_some(), "{key}");
         }
     }
 
@@ -369,7 +337,7 @@ mod tests {
         assert_eq!(found.problem, "`client.registration` is open, but invite is in force.");
         assert!(found.fix.contains("`heliograph cluster set registration open`"), "{}", found.fix);
         let overridden = config(ONE_MEMBER, "", &[("HELIOGRAPH_PUSH__ENABLED", "false")]);
-        assert_eq!(drifted_keys(&topology, &overridden), [PUSH]);
+        assert_eq!(drifted_keys(&topology, &overridden), ["push.enabled"]);
 
         let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
         assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);

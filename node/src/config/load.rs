@@ -6,18 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use figment::{
-    Figment, Metadata, Profile, Provider,
-    error::Kind,
-    providers::Serialized,
-    value::{Dict, Map, Value},
-};
+use figment::{Figment, error::Kind, providers::Serialized, value::Value};
+use heliograph_cluster_api::{Setting, SettingError};
+use serde_json::Value as Json;
 
 use super::{
     Config,
     deprecated::{self, Deprecation},
     drift, location,
-    validate::{self, ValidationError},
+    schema::{KEYS, Key, to_text},
+    validate,
 };
 
 /// Prefix of the environment variables that override configuration keys.
@@ -38,24 +36,14 @@ pub(crate) enum ConfigError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The configuration has an unknown key, lacks a required key, or has a value of the wrong
-    /// type.
+    /// The configuration has an unknown key, lacks a required key, or has an invalid value.
     #[error("{location}: {problem}")]
-    Parse {
+    Invalid {
         /// Where the configuration error is: either `file:line:column`, or the name of an
         /// environment variable.
         location: String,
         /// A description of the configuration error, which names the affected key.
         problem: String,
-    },
-    /// A configuration value has the right type, but is not allowed.
-    #[error("{location}: {problem}")]
-    Invalid {
-        /// The path of the configuration file. If the file contains the invalid key, the path is
-        /// followed by that key's line and column.
-        location: String,
-        /// The reason why the configuration value is not allowed.
-        problem: ValidationError,
     },
 }
 
@@ -69,61 +57,80 @@ pub(crate) fn load(
     path: &Path,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Config, ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Parse {
+    let read_error = |source| ConfigError::Read { path: path.to_owned(), source };
+    let text = std::fs::read_to_string(path).map_err(read_error)?;
+    let base = path.parent().unwrap_or(Path::new("")).to_str();
+    let base = base.ok_or_else(|| read_error(io::Error::other("the path is not valid UTF-8")))?;
+    let file_error = |error: &dyn ToString| ConfigError::Invalid {
         location: path.display().to_string(),
         problem: error.to_string(),
-    })?;
-    let mut file = Value::serialize(table).map_err(|error| ConfigError::Parse {
-        location: path.display().to_string(),
-        problem: error.to_string(),
-    })?;
+    };
+    let table = text.parse::<toml::Table>().map_err(|error| file_error(&error))?;
+    let mut file = Value::serialize(table).map_err(|error| file_error(&error))?;
     let file_deprecations = deprecated::translate(&mut file).map_err(|conflict| {
         let key = if let Deprecation::Key { old, .. } = conflict { old } else { "" };
-        ConfigError::Parse {
+        ConfigError::Invalid {
             location: location::locate_key(path, &text, key.split('.')),
             problem: conflict.conflict_message(),
         }
     })?;
-    let locate = |key: &str| {
-        let key = deprecated::key_as_written(key, &file_deprecations);
-        location::locate_key(path, &text, key.split('.'))
-    };
     let (overrides, env_deprecations) = env_overrides(environment)?;
-    let figment = Figment::from(Serialized::defaults(file));
-    let figment = overrides.into_iter().fold(figment, Figment::merge);
-    let mut config: Config = figment.extract().map_err(|error| to_config_error(error, locate))?;
+    let error_at = |key: &str, problem: String| {
+        let location = match overrides.iter().rfind(|variable| variable.sets(key)) {
+            Some(variable) => format!("environment variable {}", variable.name),
+            None => {
+                let key = deprecated::key_as_written(key, &file_deprecations);
+                location::locate_key(path, &text, key.split('.'))
+            }
+        };
+        ConfigError::Invalid { location, problem }
+    };
+    let sources = [&file].into_iter().chain(overrides.iter().map(|variable| &variable.table));
+    let figment = sources.map(Serialized::defaults).fold(Figment::new(), Figment::merge);
+    let mut values: Json = figment.extract().map_err(|error| file_error(&error))?;
+    let value_error = |error: SettingError| error_at(error.setting, error.to_string());
+    let settings = take_settings(&mut values).map_err(value_error)?;
+    check_ranges(&mut values).map_err(value_error)?;
+    resolve_paths(&mut values, Path::new(base));
+    let mut config: Config =
+        Figment::from(Serialized::defaults(&values)).extract().map_err(|error| {
+            let (key, problem) = describe_error(&error, &values);
+            error_at(&key, problem)
+        })?;
+    config.settings = settings;
     config.deprecations = file_deprecations.iter().cloned().chain(env_deprecations).collect();
-    config.explicit_keys =
-        drift::BOOTSTRAP_KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
-    let base = path.parent().unwrap_or(Path::new("")).to_owned();
-    config.paths_mut().for_each(|path| *path = base.join(&*path));
-    validate::validate(&config).map_err(|problem| {
-        // Extract the invalid key from the error message, in order to find its position in the
-        // file. Every validation message starts with that key in backticks.
-        let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
-        ConfigError::Invalid { location: locate(&key), problem }
-    })?;
+    config.explicit_keys = drift::bootstrap_keys().filter(|key| figment.contains(key)).collect();
+    validate::validate(&config).map_err(|error| error_at(&error.key(), error.to_string()))?;
     Ok(config)
 }
 
-impl Config {
-    fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        [
-            &mut self.node.data_dir,
-            &mut self.peer.certificate_file,
-            &mut self.peer.private_key_file,
-            &mut self.peer.ca_file,
-        ]
-        .into_iter()
-        .chain(&mut self.client.certificate_file)
-        .chain(&mut self.client.private_key_file)
-        .chain(&mut self.admin.token_file)
-        .chain(&mut self.calls.turn_secret_file)
-        .chain(&mut self.acme.ca_file)
-        .chain(&mut self.node.join_token_file)
-        .chain(&mut self.storage.key_dir)
+/// Removes the cluster settings from the configuration `values`, and returns them. Their ranges are
+/// checked later, together with the rules that involve several settings.
+fn take_settings(values: &mut Json) -> Result<Vec<Setting>, SettingError> {
+    let settings = KEYS.iter().filter_map(|key| {
+        let (definition, (section, name)) = (key.setting?, key.name.split_once('.')?);
+        let text = to_text(&values.get_mut(section)?.as_object_mut()?.remove(name)?);
+        Some(definition.parse(&text).map_err(|_| key.error(text)))
+    });
+    settings.collect()
+}
+
+fn check_ranges(values: &mut Json) -> Result<(), SettingError> {
+    for key in &*KEYS {
+        if let Some(value) = key.values_mut(values).iter().find(|value| !key.is_in_range(value)) {
+            return Err(key.error(to_text(value)));
+        }
+    }
+    Ok(())
+}
+
+fn resolve_paths(values: &mut Json, base: &Path) {
+    for key in KEYS.iter().filter(|key| key.is_path()) {
+        for value in key.values_mut(values) {
+            if let Json::String(path) = value {
+                *path = base.join(&*path).display().to_string();
+            }
+        }
     }
 }
 
@@ -144,7 +151,7 @@ fn env_overrides(
     let keys: BTreeSet<_> = overrides.iter().map(|variable| variable.key.clone()).collect();
     let mut deprecations = Vec::new();
     for EnvOverride { name, key, table } in &mut overrides {
-        let to_error = |conflict: Deprecation| ConfigError::Parse {
+        let to_error = |conflict: Deprecation| ConfigError::Invalid {
             location: format!("environment variable {name}"),
             problem: conflict.conflict_message(),
         };
@@ -181,76 +188,57 @@ impl EnvOverride {
             return None;
         }
         let key = suffix.replace(ENV_SEPARATOR, ".").replace('_', "-").to_ascii_lowercase();
-        // Keep the cluster id as a string, even if it consists only of decimal digits.
-        let value = if key == "cluster.id" {
-            Value::from(value)
-        } else {
-            value.parse().unwrap_or_else(|never| match never {})
-        };
-        let table = figment::util::nest(&key, value);
+        let mut parsed: Value = value.parse().unwrap_or_else(|never| match never {});
+        // The value of a string key can look like another type, such as a name of only digits.
+        let is_string = Key::find(&key).is_some_and(|key| key.schema["type"] == "string");
+        if is_string && parsed.as_str().is_none() {
+            parsed = value.into();
+        }
+        let table = figment::util::nest(&key, parsed);
         Some(Self { name, key, table })
     }
-}
 
-impl Provider for EnvOverride {
-    fn metadata(&self) -> Metadata {
-        Metadata::from("environment variable", figment::Source::Custom(self.name.clone()))
-    }
-
-    fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        Ok(Profile::Default.collect(self.table.clone().into_dict().unwrap_or_default()))
+    /// Returns `true` if the variable sets `key`, or the list that contains `key`.
+    fn sets(&self, key: &str) -> bool {
+        self.table.find_ref(key).is_some() || key.starts_with(&format!("{}.", self.key))
     }
 }
 
-/// Converts a figment error into a [`ConfigError`] with a location and a readable message.
-fn to_config_error(errors: figment::Error, locate: impl Fn(&str) -> String) -> ConfigError {
-    // A figment error can hold several errors. Report the last one, which is the cause of the
-    // others.
-    let count = errors.count();
-    let error = errors.clone().into_iter().nth(count - 1).unwrap_or(errors);
-    let variable = error
-        .metadata
-        .as_ref()
-        .and_then(|metadata| metadata.source.as_ref())
-        .and_then(|source| source.custom().map(str::to_owned));
-    let location = match variable {
-        Some(name) => format!("environment variable {name}"),
-        None => {
-            // For an unknown key, the path in the error does not always end with that key. Append
-            // the key if needed, so that its line in the file can be found.
-            let unknown = match &error.kind {
-                Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
-                _ => None,
-            };
-            locate(&Vec::from_iter(error.path.iter().chain(unknown).cloned()).join("."))
-        }
-    };
-    ConfigError::Parse { location, problem: describe_error(&error) }
-}
-
-fn describe_error(error: &figment::Error) -> String {
-    let key = error.path.join(".");
+/// Returns the key at which deserializing `values` failed, and a readable message.
+fn describe_error(error: &figment::Error, values: &Json) -> (String, String) {
+    let path = error.path.join(".");
     match &error.kind {
         Kind::UnknownField(field, expected) => {
             // The path in the error may or may not end with the unknown key. Remove the key if it
             // is there, to get the name of the section.
-            let section = key.strip_suffix(field.as_str()).unwrap_or(&key).trim_end_matches('.');
-            let expected = expected.join(", ");
+            let section = path.strip_suffix(field.as_str()).unwrap_or(&path).trim_end_matches('.');
+            let settings = KEYS.iter().filter(|key| key.setting.is_some());
+            let settings =
+                settings.filter_map(|key| key.name.strip_prefix(section)?.strip_prefix('.'));
+            let valid = Vec::from_iter(expected.iter().copied().chain(settings)).join(", ");
             if section.is_empty() {
-                format!("unknown section `{field}`; valid sections: {expected}")
-            } else {
-                format!("unknown key `{section}.{field}`; valid keys in `{section}`: {expected}")
+                return (
+                    field.clone(),
+                    format!("unknown section `{field}`; valid sections: {valid}"),
+                );
             }
+            let key = format!("{section}.{field}");
+            (key.clone(), format!("unknown key `{key}`; valid keys in `{section}`: {valid}"))
         }
-        Kind::MissingField(field) if key.is_empty() => {
-            format!("the section `{field}` is missing")
+        Kind::MissingField(field) if path.is_empty() => {
+            (field.to_string(), format!("the section `{field}` is missing"))
         }
-        Kind::MissingField(field) => format!("`{key}.{field}` is missing"),
-        Kind::UnknownVariant(variant, expected) => {
-            let expected = expected.join("\" or \"");
-            format!("`{key}` is \"{variant}\"; write \"{expected}\"")
+        Kind::MissingField(field) => {
+            (format!("{path}.{field}"), format!("`{path}.{field}` is missing"))
         }
-        kind if key.is_empty() => kind.to_string(),
-        kind => format!("`{key}`: {kind}"),
+        kind => {
+            let names = path.split('.').filter(|part| part.parse::<usize>().is_err());
+            let key = Key::find(&Vec::from_iter(names).join("."));
+            let problem = match key.zip(values.pointer(&format!("/{}", error.path.join("/")))) {
+                Some((key, value)) => key.error(to_text(value)).to_string(),
+                None => format!("`{path}`: {kind}"),
+            };
+            (path, problem)
+        }
     }
 }

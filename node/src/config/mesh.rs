@@ -3,31 +3,40 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use heliograph_server::Subnet;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 
 use crate::frontends::Plan;
 
 /// Settings for the Meshtastic frontend.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MeshSection {
-    /// The address on which the node accepts MQTT connections from Meshtastic gateway radios. If
-    /// unset, Meshtastic is disabled.
+    /// The address on which the node accepts MQTT connections from Meshtastic gateway radios, such
+    /// as `0.0.0.0:8883`. If unset, Meshtastic is disabled. TLS uses the client certificate. Plain
+    /// text is accepted only from private addresses and `mesh.trusted-networks`.
     pub(crate) listen: Option<SocketAddr>,
     /// The name of the primary Meshtastic channel that the radios use.
+    #[default("LongFast")]
     pub(crate) channel: String,
     /// File that holds the encryption key of the Meshtastic channel, in Base64. Defaults to
-    /// Meshtastic's public default key.
+    /// Meshtastic's public default key. The node uses it only to read acknowledgements and names.
     pub(crate) channel_key_file: Option<PathBuf>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
     /// The private IP networks in which the node may contact webhooks, push notification services
     /// and identity providers. Hosts on the public Internet are always allowed.
+    #[schemars(extend("x-renamed-from" = "mesh.networks"))]
     pub(crate) allowed_private_networks: Vec<Subnet>,
-    /// Maximum number of times that radios in the mesh may forward a message from a web user.
+    /// Maximum number of times that radios in the mesh may forward a message from a web user. With
+    /// 0, only the gateway itself gets the message. Meshtastic allows at most 7.
+    #[default(7)]
+    #[schemars(extend("x-renamed-from" = "mesh.hops-max"))]
     pub(crate) max_hops: u32,
     /// Words that are forbidden in the names of Meshtastic web users. They are also forbidden in
     /// texts that a gateway radio transmits under its own identity.
+    #[schemars(extend("x-renamed-from" = "mesh.refused-words"))]
     pub(crate) blocked_words: Vec<String>,
     /// The subscription plans and their limits. Must be the same on every node.
     pub(crate) plans: Vec<Plan>,
@@ -40,7 +49,7 @@ pub(crate) struct MeshSection {
 
 /// An external service whose tokens authenticate Meshtastic web users, such as an OpenID Connect
 /// provider.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct IssuerSection {
     /// The value that the `iss` (issuer) claim must have in this provider's authentication tokens.
@@ -50,6 +59,7 @@ pub(crate) struct IssuerSection {
     pub(crate) audience: String,
     /// The URL of the public keys (JWKS) that verify this provider's authentication tokens.
     #[serde(default)]
+    #[schemars(extend("x-renamed-from" = "mesh.issuers.keys-url"))]
     pub(crate) jwks_url: Option<String>,
     /// File with the shared secret that verifies this provider's HS256 tokens. Set either this key
     /// or `jwks-url`.
@@ -58,7 +68,7 @@ pub(crate) struct IssuerSection {
 }
 
 /// Settings for the BTCPay server that handles payments for plans.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct BillingSection {
     /// The URL of the BTCPay server. Billing is disabled if unset.
@@ -66,34 +76,11 @@ pub(crate) struct BillingSection {
     /// The BTCPay store id.
     pub(crate) store: String,
     /// The currency in which the subscription plans are priced.
+    #[default("USD")]
     pub(crate) currency: String,
     /// File with a BTCPay API key that may view and create the invoices of the configured store.
     pub(crate) api_key_file: Option<PathBuf>,
     /// File with the secret that authenticates webhook calls from the BTCPay server. To change the
     /// secret, add the new secret on a second line.
     pub(crate) webhook_secret_file: Option<PathBuf>,
-}
-
-impl Default for BillingSection {
-    fn default() -> Self {
-        let (store, currency) = (String::new(), "USD".into());
-        Self { url: None, store, currency, api_key_file: None, webhook_secret_file: None }
-    }
-}
-
-impl Default for MeshSection {
-    fn default() -> Self {
-        Self {
-            listen: None,
-            channel: "LongFast".into(),
-            channel_key_file: None,
-            trusted_networks: Vec::new(),
-            allowed_private_networks: Vec::new(),
-            max_hops: 7,
-            blocked_words: Vec::new(),
-            plans: Vec::new(),
-            issuers: Vec::new(),
-            billing: BillingSection::default(),
-        }
-    }
 }

@@ -2,57 +2,59 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use heliograph_mosaic_wire::ServerRole;
+use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, ServerRole};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 
-use super::Size;
+use super::{DurationText, Size};
 use crate::frontends::{InboxPolicy, StorageLimits, UserPolicy};
 
 /// Settings for the Mosaic frontend.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MosaicSection {
-    /// The listen address for QUIC (UDP) and TCP. Mosaic is disabled if unset.
+    /// The listen address for QUIC (UDP) and TCP, such as `0.0.0.0:1320`. Mosaic is disabled if
+    /// unset.
     pub(crate) listen: Option<SocketAddr>,
-    /// The roles of the Mosaic protocol that this server performs: outbox, inbox or encryption.
-    /// Must be the same on every node.
+    /// The services that the server provides. `outbox` stores what its users publish, `inbox`
+    /// stores public records for them, and `encryption` stores private records for them. Must be
+    /// the same on every node.
+    #[default(ServerRole::ALL.into())]
     pub(crate) roles: BTreeSet<ServerRole>,
-    /// Whether the Mosaic server stores records for all users, or only for those that an operator
-    /// has added. Must be the same on every node.
+    /// Whether the server stores records for all users, or only for those added with `heliograph
+    /// mosaic user add`. Must be the same on every node.
+    #[schemars(extend("x-renamed-values" = { "added": "allowlist", "everybody": "everyone" }))]
     pub(crate) users: UserPolicy,
-    /// Controls who may read the Mosaic replies that users of other servers send to this server's
-    /// users. Must be the same on every node.
+    /// Controls who may read the replies that outside authors send to this server's users: anyone,
+    /// anyone after an operator approves, or only the recipients. Must be the same on every node.
     pub(crate) inbox: InboxPolicy,
-    /// The public URLs at which Mosaic clients reach the cluster. Must be the same on every node.
+    /// The public URLs at which Mosaic clients reach the cluster, in order of preference. The
+    /// scheme is `mosaic`, `mosaictcp` or `mosaicwss`. Must be the same on every node.
+    #[schemars(extend("x-allowed" = format!(
+        "URLs such as mosaic://relay.example.org:1320, at most {MAX_BOOTSTRAP_BYTES} bytes in total"
+    )))]
     pub(crate) urls: Vec<String>,
-    /// The hosts that the Mosaic server contacts first to join the BitTorrent distributed hash
-    /// table (DHT). If the list is empty, the DHT is not used.
+    /// The hosts that the server contacts first to join the BitTorrent distributed hash table
+    /// (DHT), such as `router.bittorrent.com:6881`. If the list is empty, the DHT is not used.
+    #[schemars(extend("x-renamed-from" = "mosaic.dht"))]
     pub(crate) dht_bootstrap_nodes: Vec<String>,
-    /// The Mosaic server rejects new data when this percentage of the disk is full.
+    /// The server rejects new data and raises an alarm when this percentage of the disk is full.
+    #[default(StorageLimits::default().disk_percent)]
+    #[schemars(range(max = 100))]
     pub(crate) disk_share: u8,
-    /// Maximum total size, across the cluster, of the Mosaic data that clients have submitted
-    /// anonymously.
+    /// Quota for all anonymous blobs and author-only records in the cluster. Must be the same on
+    /// every node.
+    #[default(Size(StorageLimits::default().anonymous_bytes))]
+    #[schemars(extend("x-minimum" = "0B"))]
     pub(crate) anonymous_size: Size,
-    /// The time after which Mosaic data that a client submitted anonymously is deleted.
+    /// Time after which anonymous data expires. A change applies to data that is submitted
+    /// afterward. Must be the same on every node.
+    // The maximum is short enough that timers cannot overflow.
+    #[default(StorageLimits::default().anonymous_retention)]
     #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "3650days"))]
     pub(crate) anonymous_retention: Duration,
-}
-
-impl Default for MosaicSection {
-    fn default() -> Self {
-        let limits = StorageLimits::default();
-        Self {
-            listen: None,
-            roles: ServerRole::ALL.into(),
-            users: UserPolicy::default(),
-            inbox: InboxPolicy::default(),
-            urls: Vec::new(),
-            dht_bootstrap_nodes: Vec::new(),
-            disk_share: limits.disk_percent,
-            anonymous_size: Size(limits.anonymous_bytes),
-            anonymous_retention: limits.anonymous_retention,
-        }
-    }
 }
 
 impl MosaicSection {

@@ -4,67 +4,75 @@ use std::{path::PathBuf, time::Duration};
 
 use heliograph_cluster::{CheckpointConfig, ScrubConfig};
 use heliograph_cluster_api::Size;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+
+use super::DurationText;
 
 /// Settings for on-disk storage.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StorageSection {
     /// The size of each of the files (segments) into which the Raft log is split.
+    // Smaller segments would start new files too often, and larger ones would free space too late.
+    #[default(Size::mib(64))]
+    #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1GiB"))]
     pub(crate) log_segment_size: Size,
     /// Size of the page cache of sled, the embedded database that holds the node's applied Raft
-    /// state.
+    /// state. The resident memory is a multiple of this size.
+    // The default can be small, because the node keeps frequently used rows outside sled.
+    #[default(Size::mib(8))]
+    #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) state_cache_size: Size,
     /// Maximum time that an applied change stays in memory before it is written to the state
     /// database. This limits how much of the Raft log must be replayed at startup.
+    #[default(CheckpointConfig::default().max_age)]
     #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "1h"))]
     pub(crate) checkpoint_age: Duration,
     /// The age at which a shard replaces its Raft snapshot with a new one, if the shard's data has
     /// changed.
+    #[default(CheckpointConfig::default().max_snapshot_age)]
     #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "1day"))]
     pub(crate) snapshot_age: Duration,
     /// Total size of the Raft log entries that all shards together may write before new snapshots
-    /// are taken. If the shards' stored data is large, the limit grows with the size of that data.
+    /// are taken. The limit is at least twice the size of the snapshots. Up to the same amount of
+    /// older log is kept for followers that are slightly behind, so the log takes about twice this
+    /// size on disk. A shard also takes a snapshot after 200,000 entries.
+    #[default(Size(CheckpointConfig::default().snapshot_log_bytes))]
+    #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) snapshot_log_size: Size,
     /// Minimum free disk space. With less free space, the node rejects new messages and transfers
     /// its Raft leaderships to other nodes.
+    // Writes in progress must be able to finish. The default is enough for several log segments,
+    // one or two snapshots and one checkpoint.
+    #[default(Size::mib(512))]
+    #[schemars(extend("x-minimum" = "0B", "x-maximum" = "1024GiB"))]
+    #[schemars(extend("x-renamed-from" = "storage.disk-free-min"))]
     pub(crate) min_free_disk: Size,
     /// Interval between background scans (scrubs) that read all stored data to detect corruption.
+    // With more than the maximum, a second replica could become corrupt before the first is
+    // repaired.
+    #[default(ScrubConfig::default().interval)]
     #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "30days"))]
     pub(crate) scrub_interval: Duration,
-    /// Maximum amount of data that the background scan for corruption (scrub) reads per second.
+    /// Maximum amount of data that the background scan for corruption (scrub) reads per second. The
+    /// scan also uses at most 5% of one CPU.
+    #[default(Size(ScrubConfig::default().bytes_per_second))]
+    #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) scrub_rate: Size,
     /// Interval at which the node replaces the key that encrypts its data on disk, and destroys the
-    /// old key.
+    /// old key. Deleted messages can be recovered from the disk until then. Each rotation encrypts
+    /// the pending messages again.
+    #[default(Duration::from_secs(24 * 60 * 60))]
     #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "90days"))]
+    #[schemars(extend("x-renamed-from" = "storage.key-epoch"))]
     pub(crate) key_rotation_interval: Duration,
-    /// Directory of the storage keys. Defaults to a subdirectory of the data directory.
+    /// Directory of the storage keys, for example on a separate device. Nodes must not share it.
+    /// Defaults to a subdirectory of the data directory.
     pub(crate) key_dir: Option<PathBuf>,
-}
-
-impl Default for StorageSection {
-    fn default() -> Self {
-        // The default page cache of the state database (`state_cache_size`) can be small, because
-        // the node keeps frequently used rows in memory outside that database.
-        let checkpoint = CheckpointConfig::default();
-        let scrub = ScrubConfig::default();
-        Self {
-            log_segment_size: Size::mib(64),
-            state_cache_size: Size::mib(8),
-            checkpoint_age: checkpoint.max_age,
-            snapshot_age: checkpoint.max_snapshot_age,
-            snapshot_log_size: Size(checkpoint.snapshot_log_bytes),
-            // When free space drops to this limit, writes in progress must still be able to finish.
-            // 512 MiB is enough for several log segments, one or two snapshots and one write of the
-            // in-memory state to disk.
-            min_free_disk: Size::mib(512),
-            scrub_interval: scrub.interval,
-            scrub_rate: Size(scrub.bytes_per_second),
-            // Replace the storage key daily, so that messages acknowledged yesterday can no longer
-            // be recovered from the disk. The cost is that messages still waiting for delivery are
-            // encrypted again once a day.
-            key_rotation_interval: Duration::from_secs(24 * 60 * 60),
-            key_dir: None,
-        }
-    }
 }

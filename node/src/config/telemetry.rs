@@ -1,65 +1,54 @@
 //! The `[log]` and `[traces]` configuration sections.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
+/// The default filter hides log lines from dependencies that add no information:
+///
+/// - openraft's info events repeat what Heliograph logs. For each unreachable peer, openraft
+///   also logs two warnings per second in every Raft group.
+/// - openraft logs an error for every call to a stopped Raft instance. Heliograph already
+///   logs the stop.
+/// - openraft logs rejected membership changes, but the next leader retries them.
+/// - ractor logs only that actors start and stop, and it enters a tracing span for every
+///   step of an actor.
+const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,\
+    openraft::raft::api::management=off,openraft::core::heartbeat=off,ractor=error";
+
 /// Logging settings.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct LogSection {
-    /// The log filter: a level, or per-module levels such as `info,heliograph_cluster=debug`.
+    /// The log filter: error, warn, info, debug or trace, optionally per module. The node reads it
+    /// again on SIGHUP.
+    #[default(DEFAULT_LOG_FILTER.to_owned())]
+    #[schemars(extend("x-allowed" = "a level, or a filter such as info,heliograph_cluster=debug"))]
     pub(crate) level: String,
-    /// The output format of log lines.
+    /// The format of log lines, which the node writes to standard error.
     pub(crate) format: LogFormat,
 }
 
-impl Default for LogSection {
-    fn default() -> Self {
-        // The default filter hides log lines from dependencies that add no information:
-        //
-        // - openraft's info events repeat what Heliograph logs. For each unreachable peer, openraft
-        //   also logs two warnings per second in every Raft group.
-        // - openraft logs an error for every call to a stopped Raft instance. Heliograph already
-        //   logs the stop.
-        // - openraft logs rejected membership changes, but the next leader retries them.
-        // - ractor logs only that actors start and stop, and it enters a tracing span for every
-        //   step of an actor.
-        Self {
-            level: [
-                "info",
-                "openraft=error",
-                "openraft::raft::raft_inner=off",
-                "openraft::raft::api::management=off",
-                "openraft::core::heartbeat=off",
-                "ractor=error",
-            ]
-            .join(","),
-            format: LogFormat::default(),
-        }
-    }
-}
-
 /// Settings for tracing individual messages with OpenTelemetry.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct TracesSection {
-    /// The URL of an OTLP/HTTP collector. Tracing is disabled if unset.
+    /// The URL of an OTLP/HTTP collector, such as `http://127.0.0.1:4318`. Tracing is disabled if
+    /// unset.
+    #[schemars(extend("x-allowed" = "a URL that begins with http:// or https://"))]
     pub(crate) collector_url: Option<String>,
-    /// Fraction of messages to trace, from 0 to 1. Must be the same on every node.
+    /// Fraction of messages to trace. Must be the same on every node.
+    // On a busy cluster, the default still gives hundreds of traces per second.
+    #[default(0.01)]
+    #[schemars(range(min = 0, max = 1))]
+    #[schemars(extend("x-renamed-from" = "traces.ratio"))]
     pub(crate) sample_ratio: f64,
 }
 
-impl Default for TracesSection {
-    fn default() -> Self {
-        // By default, trace 1% of the messages. On a busy cluster, that is still hundreds of traces
-        // per second.
-        Self { collector_url: None, sample_ratio: 0.01 }
-    }
-}
-
 /// The output format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
     /// Log lines are human-readable text, which is colored on a terminal.

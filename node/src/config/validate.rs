@@ -1,70 +1,27 @@
-//! Validation of configuration values: ranges, combinations of keys and referenced files.
+//! Validation that the schema does not express: formats, combinations of keys and referenced files.
 
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    time::Duration,
 };
 
-use heliograph_cluster_api::SettingError;
+use heliograph_cluster_api::{Setting, SettingError, settings::Definition};
 use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
-use super::{CallsSection, ClientTls, Config, Size, TracesSection};
+use super::{
+    ClientTls, Config,
+    schema::{KEYS, Key},
+};
 use crate::{cluster_id, data_dir::DataDir};
 
-/// Maximum number of shards in a cluster.
-const MAX_SHARDS: u16 = 256;
-/// Maximum number of worker threads. A higher value is almost certainly a mistake.
-const MAX_WORKER_THREADS: u16 = 1024;
-/// The smallest allowed value of `cluster.replace-after`. With a shorter time, an ordinary restart
-/// of a node would cause its replicas to be recreated on other nodes.
-const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
-/// The allowed numbers of replicas per shard. Even numbers are excluded, because they tolerate no
-/// more failures than the next lower odd number. A single replica is meant for evaluation only.
-const VALID_REPLICA_COUNTS: [u8; 3] = [1, 3, 5];
-/// The minimum and maximum size of a Raft log segment file. With smaller segments, the node would
-/// start new files too often. With larger segments, disk space would be freed too late.
-const SEGMENT_SIZE_RANGE: [Size; 2] = [Size::mib(1), Size::mib(1024)];
-/// The smallest allowed page cache of the state database (sled). With a smaller cache, the database
-/// is too slow.
-const MIN_CACHE_SIZE: Size = Size::mib(1);
-/// The smallest allowed value of `client.max-memory`. It is enough for several responses of the
-/// maximum size.
-const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64);
-/// The largest allowed value of `mosaic.anonymous-retention`: 10 years. This is short enough that
-/// timers cannot overflow, and longer than any operator needs.
-const MAX_RETENTION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// The largest allowed value of `shutdown.timeout`. The service manager usually kills the process
-/// earlier, for example after 90 s with systemd.
-const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The largest allowed interval between replacements of the storage encryption key. Deleted data
-/// can be recovered from the disk until the old key is destroyed, so a longer interval would be
-/// unsafe.
-const MAX_KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
-
-/// The largest allowed interval between the background scans that detect corrupt data. With a
-/// longer interval, a second replica could become corrupt before the first is repaired.
-const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
-
-/// An error for an invalid configuration value. Each error message first names the configuration
-/// key, and then says how to correct its value.
+/// An error for an invalid configuration value. Each error message names the configuration key,
+/// and says how to correct its value.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub(crate) enum ValidationError {
-    /// The value of `cluster.id` is not 32 hexadecimal digits.
-    #[error(
-        "`cluster.id` must be 32 hexadecimal digits; copy it from the cluster.toml created by \
-         `heliograph init-tls`"
-    )]
-    ClusterId,
-    /// A node id in the configuration is 0, but node ids start at 1.
-    #[error("`{key}` must be from 1 to 65535")]
-    NodeIdZero {
-        /// The configuration key.
-        key: &'static str,
-    },
+pub(super) enum ValidationError {
+    /// A single value is malformed or out of range.
+    #[error(transparent)]
+    Value(SettingError),
     /// Two entries of `cluster.members` have the same node id.
     #[error("`cluster.members` lists node {id} twice; node ids must be unique")]
     DuplicateMember {
@@ -77,14 +34,6 @@ pub(crate) enum ValidationError {
         /// The address that appears twice in `cluster.members`.
         address: String,
     },
-    /// A member's address is not host:port.
-    #[error(
-        "`cluster.members`: \"{address}\" is not an address; write host:port, for example relay-1.example.org:7400"
-    )]
-    InvalidAddress {
-        /// The address in `cluster.members` that is not of the form `host:port`.
-        address: String,
-    },
     /// This node cannot become part of the cluster. It is not listed in `cluster.members`, has not
     /// joined before, and has no token for joining.
     #[error(
@@ -95,25 +44,6 @@ pub(crate) enum ValidationError {
         /// The value of `node.id`, which is missing from `cluster.members`.
         id: u16,
     },
-    /// The value of `node.worker-threads` is outside the allowed range.
-    #[error(
-        "`node.worker-threads` must be from 1 to {MAX_WORKER_THREADS}; omit it to use one \
-         thread per CPU"
-    )]
-    WorkerThreads,
-    /// The value of `cluster.shards` is outside the allowed range.
-    #[error("`cluster.shards` must be from 1 to {MAX_SHARDS}")]
-    Shards,
-    /// The replica count is not 1, 3 or 5.
-    #[error("`cluster.replicas` must be 1, 3 or 5")]
-    Replicas,
-    /// `cluster.replace-after` is so short that restarting a node would cause its replicas to be
-    /// recreated on other nodes.
-    #[error(
-        "`cluster.replace-after` must be at least \"10s\", so that a restarting node is not \
-         replaced"
-    )]
-    ReplaceAfter,
     /// `cluster.members` lists fewer nodes than the number of replicas in `cluster.replicas`.
     #[error(
         "`cluster.replicas` is {replicas}, but `cluster.members` lists only {members} nodes; \
@@ -155,51 +85,6 @@ pub(crate) enum ValidationError {
         /// The path of the unreadable file, as configured.
         path: PathBuf,
     },
-    /// A size in the configuration is outside the allowed range.
-    #[error("`{key}` must be from {min} to {max}")]
-    SizeOutOfRange {
-        /// The configuration key whose size is outside the allowed range.
-        key: &'static str,
-        /// The smallest size that the configuration key allows.
-        min: Size,
-        /// The largest size that the configuration key allows.
-        max: Size,
-    },
-    /// A duration in the configuration is outside the allowed range.
-    #[error("`{key}` must be from \"1s\" to \"{max_seconds}s\"")]
-    DurationOutOfRange {
-        /// The configuration key.
-        key: &'static str,
-        /// The longest duration that the configuration key allows, in seconds.
-        max_seconds: u64,
-    },
-    /// `client.max-connections` is 0, so no client could connect.
-    #[error("`client.max-connections` must be at least 1")]
-    Connections,
-    /// A percentage in the configuration is outside the allowed range.
-    #[error("`{key}` is {value}, but must be a percentage from {min} to 100")]
-    PercentOutOfRange {
-        /// The configuration key.
-        key: &'static str,
-        /// The configured percentage, which is outside the allowed range.
-        value: u8,
-        /// The lower limit of the allowed range for the configured percentage.
-        min: u8,
-    },
-    /// An entry of `acme.names` is not a fully qualified DNS name.
-    #[error("`acme.names` must be DNS names such as \"relay.example.org\"")]
-    AcmeNames,
-    /// `traces.collector-url` is not an HTTP or HTTPS URL.
-    #[error(
-        "`traces.collector-url` must begin with \"http://\" or \"https://\", as in \"http://127.0.0.1:4318\""
-    )]
-    CollectorUrl,
-    /// `traces.sample-ratio`, the fraction of messages to trace, is not between 0 and 1.
-    #[error("`traces.sample-ratio` must be between 0 and 1 (the fraction of messages to trace)")]
-    TracesRatio,
-    /// `acme.directory`, the URL of the ACME server, does not use HTTPS.
-    #[error("`acme.directory` must begin with \"https://\"")]
-    AcmeDirectory,
     /// The configuration enables ACME, but also sets its own certificate files or disables TLS.
     #[error("`acme.names` and `{key}` are both set, but cannot be combined; remove one of them")]
     AcmeConflict {
@@ -226,62 +111,53 @@ pub(crate) enum ValidationError {
          `mosaic.users = \"allowlist\"`, or remove \"outbox\" from `mosaic.roles`"
     )]
     MosaicInbox,
-    /// An entry of `mosaic.urls` is invalid, or the total length of the URLs exceeds what the
-    /// server can publish.
-    #[error(
-        "`mosaic.urls` must be URLs such as mosaic://relay.example.org:1320 (or mosaictcp:// or \
-         mosaicwss://), with at most {MAX_BOOTSTRAP_BYTES} characters in total"
-    )]
-    MosaicUrls,
-    /// The configured initial value of a cluster setting is outside the allowed range.
-    #[error("`{}.{}` must be {}", section_for_setting(.0.setting), .0.setting, .0.bounds)]
-    Limit(SettingError),
-    /// `log.level` is not a valid log level or log filter.
-    #[error(
-        "`log.level` is not a valid filter; use a level (error, warn, info, debug, trace) or \
-         per-module levels such as \"info,heliograph_cluster=debug\""
-    )]
-    LogLevel,
 }
 
-/// Returns the section of the configuration file, such as `limits`, that holds the initial value of
-/// the cluster setting `setting`.
-fn section_for_setting(setting: &str) -> &'static str {
-    match setting {
-        "timestamp-skew" => "client",
-        "stun-urls" | "turn-urls" => "calls",
-        _ => "limits",
+impl ValidationError {
+    /// Returns the configuration key that the error is about.
+    pub(super) fn key(&self) -> String {
+        match self {
+            Self::Value(error) => error.setting.to_owned(),
+            // Every other message starts with the key in backticks.
+            _ => self.to_string().split('`').nth(1).unwrap_or_default().to_owned(),
+        }
     }
+}
+
+/// Unless `is_valid`, returns an error that shows `value` and the `x-allowed` text of `key`.
+fn require(key: &str, value: &str, is_valid: bool) -> Result<(), ValidationError> {
+    let key = Key::find(key).expect("only existing keys are validated");
+    if is_valid { Ok(()) } else { Err(ValidationError::Value(key.error(value.to_owned()))) }
 }
 
 /// Validates the whole configuration and returns the first error.
 pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_cluster(config)?;
     validate_client(config)?;
-    validate_limits(config)?;
+    validate_settings(config)?;
+    validate_mosaic(config)?;
+    if let Some(url) = &config.traces.collector_url {
+        require(
+            "traces.collector-url",
+            url,
+            url.starts_with("http://") || url.starts_with("https://"),
+        )?;
+    }
+    require("log.level", &config.log.level, super::parse_log_filter(&config.log.level).is_some())?;
     validate_files(config)
 }
 
 fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
     let cluster = &config.cluster;
-    cluster_id::parse(&cluster.id).ok_or(ValidationError::ClusterId)?;
-    if config.node.id == 0 {
-        return Err(ValidationError::NodeIdZero { key: "node.id" });
-    }
+    require("cluster.id", &cluster.id, cluster_id::parse(&cluster.id).is_some())?;
     let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for member in &cluster.members {
-        let address = || member.address.clone();
-        if member.id == 0 {
-            return Err(ValidationError::NodeIdZero { key: "cluster.members.id" });
-        }
-        if !is_address(&member.address) {
-            return Err(ValidationError::InvalidAddress { address: address() });
-        }
+        require("cluster.members.address", &member.address, is_address(&member.address))?;
         if !ids.insert(member.id) {
             return Err(ValidationError::DuplicateMember { id: member.id });
         }
         if !addresses.insert(&member.address) {
-            return Err(ValidationError::DuplicateAddress { address: address() });
+            return Err(ValidationError::DuplicateAddress { address: member.address.clone() });
         }
     }
     let has_join_token = config.node.join_token_file.is_some();
@@ -290,18 +166,6 @@ fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
         && !DataDir::is_initialized(&config.node.data_dir)
     {
         return Err(ValidationError::NotMember { id: config.node.id });
-    }
-    if !(1..=MAX_SHARDS).contains(&cluster.shards) {
-        return Err(ValidationError::Shards);
-    }
-    if config.node.worker_threads.is_some_and(|count| !(1..=MAX_WORKER_THREADS).contains(&count)) {
-        return Err(ValidationError::WorkerThreads);
-    }
-    if !VALID_REPLICA_COUNTS.contains(&cluster.replicas) {
-        return Err(ValidationError::Replicas);
-    }
-    if cluster.replace_after < MIN_REPLACE_AFTER {
-        return Err(ValidationError::ReplaceAfter);
     }
     if usize::from(cluster.replicas) > ids.len() {
         return Err(ValidationError::TooFewMembers {
@@ -353,56 +217,20 @@ fn validate_client(config: &Config) -> Result<(), ValidationError> {
     }
 }
 
-fn validate_limits(config: &Config) -> Result<(), ValidationError> {
-    let [min, max] = SEGMENT_SIZE_RANGE;
-    if !(min..=max).contains(&config.storage.log_segment_size) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.log-segment-size", min, max });
+fn validate_settings(config: &Config) -> Result<(), ValidationError> {
+    config.initial_settings().validate().map_err(|error| {
+        let setting = Definition::find(error.setting).map_or(error.setting, |found| found.key);
+        ValidationError::Value(SettingError { setting, ..error })
+    })?;
+    let uses_turn =
+        |setting: &Setting| matches!(setting, Setting::TurnUrls(urls) if !urls.is_empty());
+    if config.settings.iter().any(uses_turn) && config.calls.turn_secret_file.is_none() {
+        return Err(ValidationError::MissingTurnSecret);
     }
-    let (min, max) = (MIN_CACHE_SIZE, Size::mib(1 << 20));
-    if !(min..=max).contains(&config.storage.state_cache_size) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.state-cache-size", min, max });
-    }
-    let (min, max) = (Size::mib(1), Size::mib(1 << 20));
-    if !(min..=max).contains(&config.storage.snapshot_log_size) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.snapshot-log-size", min, max });
-    }
-    if !(min..=max).contains(&config.storage.scrub_rate) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.scrub-rate", min, max });
-    }
-    let (min, max) = (Size(0), Size::mib(1 << 20));
-    if !(min..=max).contains(&config.storage.min_free_disk) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.min-free-disk", min, max });
-    }
-    let (min, max) = (MIN_CLIENT_MEMORY, Size::mib(1 << 20));
-    if config.client.max_memory.is_some_and(|size| !(min..=max).contains(&size)) {
-        return Err(ValidationError::SizeOutOfRange { key: "client.max-memory", min, max });
-    }
-    for (key, value, max_duration) in [
-        ("mosaic.anonymous-retention", config.mosaic.anonymous_retention, MAX_RETENTION),
-        ("storage.checkpoint-age", config.storage.checkpoint_age, Duration::from_secs(3600)),
-        ("storage.snapshot-age", config.storage.snapshot_age, Duration::from_secs(86_400)),
-        ("storage.scrub-interval", config.storage.scrub_interval, MAX_SCRUB_INTERVAL),
-        ("shutdown.timeout", config.shutdown.timeout, MAX_SHUTDOWN_TIMEOUT),
-        (
-            "storage.key-rotation-interval",
-            config.storage.key_rotation_interval,
-            MAX_KEY_ROTATION_INTERVAL,
-        ),
-    ] {
-        if !(Duration::from_secs(1)..=max_duration).contains(&value) {
-            return Err(ValidationError::DurationOutOfRange {
-                key,
-                max_seconds: max_duration.as_secs(),
-            });
-        }
-    }
-    if config.shutdown.delay > MAX_SHUTDOWN_TIMEOUT {
-        let max_seconds = MAX_SHUTDOWN_TIMEOUT.as_secs();
-        return Err(ValidationError::DurationOutOfRange { key: "shutdown.delay", max_seconds });
-    }
-    config.initial_settings().validate().map_err(ValidationError::Limit)?;
-    validate_calls(&config.calls)?;
-    validate_percent("mosaic.disk-share", config.mosaic.disk_share, 0)?;
+    Ok(())
+}
+
+fn validate_mosaic(config: &Config) -> Result<(), ValidationError> {
     if config.mosaic.roles.is_empty() {
         return Err(ValidationError::MosaicRoles);
     }
@@ -415,40 +243,18 @@ fn validate_limits(config: &Config) -> Result<(), ValidationError> {
         host.is_some_and(|host| !host.is_empty() && !host.contains(char::is_whitespace))
     };
     let urls = &config.mosaic.urls;
-    if !urls.iter().all(is_url) || format_server_urls(urls).len() > MAX_BOOTSTRAP_BYTES {
-        return Err(ValidationError::MosaicUrls);
-    }
-    validate_percent("client.frontend-cpu-share", config.client.frontend_cpu_share, 1)?;
-    if config.client.max_connections == 0 {
-        return Err(ValidationError::Connections);
-    }
-    validate_traces(&config.traces)?;
-    super::parse_log_filter(&config.log.level).map(drop).ok_or(ValidationError::LogLevel)
-}
-
-fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {
-    let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
-    if !traces.collector_url.iter().all(is_url) {
-        return Err(ValidationError::CollectorUrl);
-    }
-    if !(0.0..=1.0).contains(&traces.sample_ratio) {
-        return Err(ValidationError::TracesRatio);
-    }
-    Ok(())
+    let is_valid = urls.iter().all(is_url) && format_server_urls(urls).len() <= MAX_BOOTSTRAP_BYTES;
+    require("mosaic.urls", &urls.join(", "), is_valid)
 }
 
 fn validate_acme(config: &Config) -> Result<(), ValidationError> {
     let (acme, client) = (&config.acme, &config.client);
-    // Each entry of `acme.names` must be a public DNS name. Reject IP addresses and names without a
-    // dot.
-    let is_name =
-        |name: &String| is_host(name) && name.contains('.') && name.parse::<IpAddr>().is_err();
-    if !acme.names.iter().all(is_name) {
-        return Err(ValidationError::AcmeNames);
+    for name in &acme.names {
+        // A certificate needs a public DNS name. Reject IP addresses and names without a dot.
+        let is_public = is_host(name) && name.contains('.') && name.parse::<IpAddr>().is_err();
+        require("acme.names", name, is_public)?;
     }
-    if !acme.directory.starts_with("https://") {
-        return Err(ValidationError::AcmeDirectory);
-    }
+    require("acme.directory", &acme.directory, acme.directory.starts_with("https://"))?;
     let conflicts = [
         ("client.tls = \"off\"", client.tls == ClientTls::Off),
         ("client.certificate-file", client.certificate_file.is_some()),
@@ -460,49 +266,21 @@ fn validate_acme(config: &Config) -> Result<(), ValidationError> {
     }
 }
 
-fn validate_calls(calls: &CallsSection) -> Result<(), ValidationError> {
-    match calls.turn_urls.is_empty() || calls.turn_secret_file.is_some() {
-        true => Ok(()),
-        false => Err(ValidationError::MissingTurnSecret),
-    }
-}
-
 fn validate_files(config: &Config) -> Result<(), ValidationError> {
-    let peer = [
-        ("peer.certificate-file", &config.peer.certificate_file),
-        ("peer.private-key-file", &config.peer.private_key_file),
-        ("peer.ca-file", &config.peer.ca_file),
-    ];
-    let optional = [
-        ("client.certificate-file", config.client.certificate_file.as_ref()),
-        ("client.private-key-file", config.client.private_key_file.as_ref()),
-    ];
-    let token = ("admin.token-file", config.admin.token_file.as_ref());
-    // Require the join token file only if this node still has to join the cluster. Initial members
-    // and nodes that have already joined do not need a token.
+    // Initial members and nodes that have already joined do not need a join token.
     let is_member = config.cluster.members.iter().any(|member| member.id == config.node.id);
-    let is_token_optional = is_member || DataDir::is_initialized(&config.node.data_dir);
-    let join_token = config.node.join_token_file.as_ref().filter(|_| !is_token_optional);
-    let turn = ("calls.turn-secret-file", config.calls.turn_secret_file.as_ref());
-    let acme = ("acme.ca-file", config.acme.ca_file.as_ref());
-    let optional =
-        optional.into_iter().chain([token, turn, acme, ("node.join-token-file", join_token)]);
-    let optional = optional.filter_map(|(key, path)| path.map(|path| (key, path)));
-    for (key, path) in peer.into_iter().chain(optional) {
-        let is_file = std::fs::File::open(path)
-            .and_then(|file| file.metadata())
-            .is_ok_and(|metadata| metadata.is_file());
-        if !is_file {
-            return Err(ValidationError::UnreadableFile { key, path: path.clone() });
+    let needs_token = !is_member && !DataDir::is_initialized(&config.node.data_dir);
+    // The Meshtastic frontend reports its own files, and only if it is enabled.
+    let keys =
+        KEYS.iter().filter(|key| key.name.ends_with("-file") && !key.name.starts_with("mesh."));
+    let mut values = serde_json::json!(config);
+    for key in keys.filter(|key| needs_token || key.name != "node.join-token-file") {
+        for path in key.values_mut(&mut values).iter().filter_map(|path| path.as_str()) {
+            let metadata = std::fs::File::open(path).and_then(|file| file.metadata());
+            if !metadata.is_ok_and(|metadata| metadata.is_file()) {
+                return Err(ValidationError::UnreadableFile { key: &key.name, path: path.into() });
+            }
         }
     }
     Ok(())
-}
-
-fn validate_percent(key: &'static str, value: u8, min: u8) -> Result<(), ValidationError> {
-    if (min..=100).contains(&value) {
-        Ok(())
-    } else {
-        Err(ValidationError::PercentOutOfRange { key, value, min })
-    }
 }

@@ -9,7 +9,7 @@ use clap::Args;
 #[command(
     after_help = "Environment variables override any key in the file. For example, HELIOGRAPH_CLIENT__LISTEN \
      sets client.listen and HELIOGRAPH_NODE__DATA_DIR sets node.data-dir. All keys are listed \
-     in docs/operations.md."
+     in docs/reference/configuration.md."
 )]
 pub(crate) struct ServeArgs {
     /// Path of the TOML configuration file

@@ -10,7 +10,7 @@ use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 use crate::{
     config::{
         Config,
-        drift::{BOOTSTRAP_KEYS, Drift, EffectiveConfig},
+        drift::{Drift, EffectiveConfig, bootstrap_keys},
     },
     telemetry::metrics::CONFIG_DRIFT,
 };
@@ -62,7 +62,7 @@ fn report(alarms: &Alarms, drift: &[Drift], reported: &[Drift]) {
             "configured value is not in force, because the cluster uses a different value"
         );
     }
-    for &key in BOOTSTRAP_KEYS {
+    for key in bootstrap_keys() {
         let count = drift.iter().filter(|drift| drift.key == key).count();
         metrics::gauge!(CONFIG_DRIFT, "key" => key).set(count as f64);
     }

@@ -43,7 +43,8 @@ const METRICS: MetricSet = MetricSet {
     histograms: &[],
     labels: &[
         (BUILD_INFO, "version", &[env!("CARGO_PKG_VERSION")]),
-        (CONFIG_DRIFT, "key", crate::config::drift::BOOTSTRAP_KEYS),
+        // `register` initializes this gauge, because its label values are not a constant.
+        (CONFIG_DRIFT, "key", &[]),
         // List no label values for the certificate expiry gauge, so that it is not initialized
         // to 0. A value of 0 would look like a certificate that expired in 1970.
         (CERTIFICATE_EXPIRY_TIME, "certificate", &[]),
@@ -87,6 +88,9 @@ pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration)
     ];
     sets.iter().for_each(MetricSet::register);
     metrics::gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    for key in crate::config::drift::bootstrap_keys() {
+        metrics::gauge!(CONFIG_DRIFT, "key" => key).set(0.0);
+    }
     metrics::gauge!(START_TIME).set(start_time_seconds);
     metrics::gauge!(KEY_ROTATION_INTERVAL).set(key_rotation_interval.as_secs_f64());
     Collector::default().describe();

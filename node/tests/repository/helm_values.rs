@@ -14,7 +14,7 @@ const CONFIGMAP_TEMPLATE: &str = include_str!("../../../helm/heliograph/template
 const DEPRECATED_TEMPLATE: &str =
     include_str!("../../../helm/heliograph/templates/_deprecated.tpl");
 const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
-const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
+const CONFIG_SCHEMA: &str = include_str!("../../../docs/reference/configuration.schema.json");
 
 /// Parses the chart's `values.yaml`. Supports only two-space indentation and one value per line.
 fn values() -> Value {
@@ -190,13 +190,15 @@ fn chart_app_version_matches_binary() {
 /// sections, because those keys differ between deployments.
 #[test]
 fn chart_exposes_all_operator_and_frontend_config_keys() {
+    let config_keys = keys(&serde_json::from_str(CONFIG_SCHEMA).unwrap(), true);
     for section in ["operator", "push", "calls", "mesh", "mesh.billing", "mosaic"] {
         let (_, text) = CONFIGMAP_TEMPLATE.split_once(&format!("    [{section}]\n")).unwrap();
         let text = text.split("\n    [").next().unwrap();
-        let row = format!("\n| `{section}.");
-        let documented =
-            OPERATIONS_GUIDE.split(&row).skip(1).filter_map(|row| row.split('`').next());
-        let missing: Vec<&str> = documented
+        let prefix = format!("{section}.");
+        let missing: Vec<&str> = config_keys
+            .iter()
+            .filter_map(|key| key.strip_prefix(&prefix))
+            .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [{section}.{key}]\n")))
             .filter(|key| !key.contains('.') && !text.contains(&format!("    {key} = ")))
             .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [[{section}.{key}]]\n")))
             .collect();

@@ -6,7 +6,7 @@ use super::amount::Amount;
 use crate::model::account::AccountRow;
 
 /// The quotas, features and price of a plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Plan {
     /// Name of the plan. The first configured plan is the default for accounts without one.

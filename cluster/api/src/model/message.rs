@@ -9,12 +9,6 @@ use super::{Blob, CHUNK_BYTES, DeviceId, MessageId, Priority};
 /// Larger data must be sent as a file.
 pub const MAX_CONTENT_BYTES: usize = CHUNK_BYTES;
 
-/// The default limit for a message's content, in bytes.
-///
-/// With Base64 encoding and its envelope, such a message fits in a 1 MiB WebSocket frame. That is
-/// the default limit of clients such as `URLSessionWebSocketTask` and Python's `websockets`.
-pub const DEFAULT_MAX_CONTENT_BYTES: usize = 720 * 1024;
-
 /// Maximum size of content that is stored directly in the message's row, in bytes. With its header,
 /// the message must fit in a 64 KiB row. Larger content is stored separately, as a blob.
 pub const MAX_INLINE_CONTENT_BYTES: usize = 60 * 1024;

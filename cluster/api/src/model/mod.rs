@@ -10,7 +10,5 @@ pub use id::{
     DeviceId, EntityKey, IdError, MAX_DEVICE_ID_BYTES, MAX_ENTITY_KEY_BYTES, MAX_MESSAGE_ID_BYTES,
     MessageId,
 };
-pub use message::{
-    DEFAULT_MAX_CONTENT_BYTES, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message,
-};
+pub use message::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message};
 pub use priority::{PRIORITY_COUNT, Priority};

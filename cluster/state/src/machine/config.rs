@@ -1,16 +1,15 @@
 //! Per-shard limits.
 
+use heliograph_cluster_api::settings::{DEFAULT_DEDUP_WINDOW_MS, MAX_TTL_MS, defaults};
 use serde::{Deserialize, Serialize};
 
 /// The limits that a shard enforces. All replicas must use the same limits, because the limits
 /// affect the results of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardConfig {
-    /// Maximum number of pending messages per mailbox. The default of 10,000 covers a month offline
-    /// at 1 message every 4 minutes.
+    /// Maximum number of pending messages per mailbox.
     pub max_mailbox_messages: u32,
-    /// Maximum total size of a mailbox's pending message rows, in bytes. The default of 64 MiB
-    /// holds about 1,000 messages of the largest size that is stored directly in a row.
+    /// Maximum total size of a mailbox's pending message rows, in bytes.
     pub max_mailbox_bytes: u64,
     /// Maximum number of API keys per device. Adding another key revokes the oldest. The default of
     /// 8 allows for a few installations and key rotations.
@@ -47,7 +46,10 @@ impl Default for SenderShares {
     /// Returns the default limits. They prevent one sender, or many new devices together, from
     /// filling a mailbox so that other senders are rejected.
     fn default() -> Self {
-        Self { sender_percent: 25, new_devices_percent: 50 }
+        Self {
+            sender_percent: defaults::SENDER_SHARE,
+            new_devices_percent: defaults::NEW_DEVICE_SHARE,
+        }
     }
 }
 
@@ -62,13 +64,12 @@ impl SenderShares {
 
 impl Default for ShardConfig {
     fn default() -> Self {
-        const HOUR_MS: u64 = 60 * 60 * 1000;
         Self {
-            max_mailbox_messages: 10_000,
-            max_mailbox_bytes: 64 * 1024 * 1024,
+            max_mailbox_messages: defaults::MAILBOX_MESSAGES,
+            max_mailbox_bytes: defaults::MAILBOX_SIZE,
             max_keys_per_device: 8,
-            max_ttl_ms: 366 * 24 * HOUR_MS,
-            dedup_window_ms: HOUR_MS,
+            max_ttl_ms: MAX_TTL_MS,
+            dedup_window_ms: DEFAULT_DEDUP_WINDOW_MS,
             max_dedup_entries: 1_000_000,
             max_gaps: 128,
             shares: SenderShares::default(),

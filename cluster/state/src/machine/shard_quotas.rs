@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use heliograph_cluster_api::settings::defaults;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +44,8 @@ impl ShardQuotas {
             max_mailbox_messages: config.max_mailbox_messages,
             max_mailbox_bytes: config.max_mailbox_bytes,
             shares: config.shares,
-            max_unregistered_messages: 32,
-            max_unregistered_bytes: 1024 * 1024,
+            max_unregistered_messages: defaults::UNREGISTERED_MESSAGES,
+            max_unregistered_bytes: defaults::UNREGISTERED_SIZE,
         }
     }
 

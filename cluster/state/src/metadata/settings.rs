@@ -1,67 +1,25 @@
-//! Cluster-wide settings and their validation.
+//! The stored form of the cluster settings, which [`heliograph_cluster_api::settings`] defines.
 //!
 //! The settings are stored in the metadata group. They are set at bootstrap, and operators can
 //! change most of them at run time. All types here are encoded positionally, so the order of their
 //! fields must not change.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, mem::swap, time::Duration};
 
 use heliograph_cluster_api::{
     AckPolicy, ClientPolicy, Quota, RegistrationPolicy, Setting, SettingError, Subnet,
+    settings::{DEFINITIONS, Unit, defaults},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     machine::{ShardConfig, ShardQuotas},
-    model::{MAX_CONTENT_BYTES, MailboxKey},
+    model::MailboxKey,
 };
 
 /// Maximum number of devices with a quota override. Each one adds about 40 bytes to the metadata on
 /// every node.
 pub(crate) const MAX_DEVICE_QUOTAS: usize = 1_000;
-/// The default of the setting `pong-retention`, which is how long a message is kept after only a
-/// WebSocket Pong has confirmed it. Most users open the app again within 24 hours.
-const DEFAULT_PONG_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
-/// The smallest quota that an operator may set for a sender, as `(messages, bytes)`. A smaller
-/// quota could not be enforced reliably, because shards tell each other only about senders with
-/// high usage.
-pub(crate) const MIN_SENDER_QUOTA: (u64, u64) = (100, 1024 * 1024);
-
-// Each of these constants holds a setting's name and a description of its valid values.
-// `SettingError` shows both when a value is invalid.
-const SENDER_MESSAGES: (&str, &str) =
-    ("sender-messages", "at least 100 messages, or `none` for no limit");
-const SENDER_SIZE: (&str, &str) = ("sender-size", "at least 1MiB, or `none` for no limit");
-const SENDER_FILES_SIZE: (&str, &str) =
-    ("sender-files-size", "at least 1MiB, or `none` for no limit");
-const MESSAGE_SIZE: (&str, &str) = ("message-size", "a size from 1KiB to 1MiB");
-const REQUESTS_PER_SECOND: (&str, &str) = ("requests-per-second", "a number from 1 to 1000000");
-const REQUESTS_BURST: (&str, &str) = ("requests-burst", "a number from 1 to 1000000");
-const REGISTRATIONS_BURST: (&str, &str) = ("registrations-burst", "a number from 1 to 1000000");
-const TIMESTAMP_SKEW: (&str, &str) = ("timestamp-skew", "a duration from 1s to 1day");
-const PONG_RETENTION: (&str, &str) = ("pong-retention", "a duration from 1s to 366days");
-const STUN_URLS: (&str, &str) = ("stun-urls", "addresses such as stun:turn.example.org:3478");
-const TURN_URLS: (&str, &str) = ("turn-urls", "addresses such as turn:turn.example.org:3478");
-const BANNED_NETWORKS: (&str, &str) = ("banned-networks", "a list of at most 1000 networks");
-const SHARED_NETWORKS: (&str, &str) = ("shared-networks", "a list of at most 100 networks");
-const TTL_MAX: (&str, &str) = ("max-ttl", "a duration from 1m (1 minute) to 366days");
-const TTL_DEFAULT: (&str, &str) = ("default-ttl", "from 1s to `max-ttl`");
-const DEVICE_RATE: (&str, &str) =
-    ("device-bandwidth", "at least 1KiB per second, or `none` for no limit");
-const LINK_RATE: (&str, &str) =
-    ("connection-bandwidth", "at least 1KiB per second, or `none` for no limit");
-const REGISTRATIONS_PER_HOUR: (&str, &str) =
-    ("registrations-per-hour", "a number up to 1000000, or `none` for no limit");
-const SENDER_SHARE: (&str, &str) = ("sender-share", "a percentage from 1 to 100");
-const NEW_DEVICE_SHARE: (&str, &str) = ("new-device-share", "a percentage from 1 to 100");
-const MAILBOX_MESSAGES: (&str, &str) = ("mailbox-messages", "from 100 to 100000");
-const MAILBOX_SIZE: (&str, &str) = ("mailbox-size", "from 1MiB to 1GiB");
-const UNREGISTERED_MESSAGES: (&str, &str) = ("unregistered-messages", "from 1 to 10000");
-const UNREGISTERED_SIZE: (&str, &str) = ("unregistered-size", "a size from 1KiB to 64MiB");
-const DEDUP_WINDOW: (&str, &str) = ("dedup-window", "a duration from 1m (1 minute) to 1day");
-const NEW_DEVICE_DISK_SHARE: (&str, &str) = ("new-device-disk-share", "a percentage from 1 to 100");
-const CONNECTIONS_BY_ADDRESS: (&str, &str) =
-    ("connections-per-address", "a number up to 1000000, or `none` for no limit");
 
 /// Cluster-wide settings, replicated to every node through the metadata group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,12 +47,10 @@ pub struct ClusterSettings {
 
 impl Default for ClusterSettings {
     fn default() -> Self {
-        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         Self {
             routing_key: [0; 32],
             secret_key: [0; 32],
-            // 30 days is the default that the relay API promises to clients.
-            default_ttl_ms: 30 * DAY_MS,
+            default_ttl_ms: defaults::DEFAULT_TTL,
             shard_config: ShardConfig::default(),
             replicas: 0,
             client_limits: ClientLimits::default(),
@@ -116,98 +72,109 @@ impl fmt::Debug for ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Returns the settings of a new cluster: `configured`, and the defaults of all others.
+    pub fn initial(configured: impl IntoIterator<Item = Setting>) -> Self {
+        let mut settings = Self::default();
+        // Store these defaults too, because `None` would make each node use its own file.
+        settings.runtime.registration = Some(defaults::REGISTRATION);
+        settings.runtime.timestamp_skew_ms = Some(defaults::TIMESTAMP_SKEW);
+        settings.runtime.acknowledgement = Some(defaults::ACKNOWLEDGEMENT);
+        settings.runtime.stun_urls = Some(defaults::STUN_URLS);
+        settings.runtime.turn_urls = Some(defaults::TURN_URLS);
+        configured.into_iter().for_each(|setting| settings.set(setting));
+        // Shards start with the quotas in `shard_config`. Keep an override only for other quotas.
+        let (quotas, config) = (settings.shard_quotas(), &mut settings.shard_config);
+        config.max_mailbox_messages = quotas.max_mailbox_messages;
+        config.max_mailbox_bytes = quotas.max_mailbox_bytes;
+        config.shares = quotas.shares;
+        settings.runtime.shard_quotas.take_if(|quotas| *quotas == ShardQuotas::from_config(config));
+        settings
+    }
+
     /// Returns the mailbox quotas that shards enforce.
     pub fn shard_quotas(&self) -> ShardQuotas {
         self.runtime.shard_quotas.unwrap_or_else(|| ShardQuotas::from_config(&self.shard_config))
     }
 
     /// Returns a mutable reference to the mailbox quotas that shards enforce.
-    pub fn shard_quotas_mut(&mut self) -> &mut ShardQuotas {
+    fn shard_quotas_mut(&mut self) -> &mut ShardQuotas {
         let shard_quotas = self.shard_quotas();
         self.runtime.shard_quotas.insert(shard_quotas)
     }
 
     /// Changes one setting without validating it.
-    pub fn set(&mut self, setting: Setting) {
-        let (client_limits, runtime) = (&mut self.client_limits, &mut self.runtime);
-        match setting {
-            Setting::MessageBytes(bytes) => client_limits.max_message_bytes = bytes,
-            Setting::DefaultTtlMs(ms) => self.default_ttl_ms = ms,
-            Setting::MaxTtlMs(ms) => client_limits.max_ttl_ms = ms,
-            Setting::RequestsPerSecond(count) => client_limits.requests_per_second = count,
-            Setting::RequestsBurst(count) => client_limits.requests_burst = count,
-            Setting::Registration(admission) => runtime.registration = Some(admission),
-            Setting::Files(enabled) => runtime.files = enabled,
-            Setting::EphemeralFrames(enabled) => runtime.ephemeral_frames = enabled,
-            Setting::Push(enabled) => runtime.push = enabled,
-            Setting::DeviceBandwidth(bytes) => runtime.device_rate = bytes,
-            Setting::ConnectionBandwidth(bytes) => runtime.link_rate = bytes,
-            Setting::RegistrationsPerHour(count) => runtime.registrations_per_hour = count,
-            Setting::RegistrationsBurst(count) => runtime.registrations_burst = count,
-            Setting::ConnectionsPerAddress(count) => runtime.connections_per_address = count,
-            Setting::MailboxMessages(count) => self.shard_quotas_mut().max_mailbox_messages = count,
-            Setting::MailboxBytes(bytes) => self.shard_quotas_mut().max_mailbox_bytes = bytes,
-            Setting::SenderShare(share) => self.shard_quotas_mut().shares.sender_percent = share,
-            Setting::NewDeviceShare(share) => {
-                self.shard_quotas_mut().shares.new_devices_percent = share
-            }
-            Setting::UnregisteredMessages(count) => {
-                self.shard_quotas_mut().max_unregistered_messages = count;
-            }
-            Setting::UnregisteredBytes(bytes) => {
-                self.shard_quotas_mut().max_unregistered_bytes = bytes
-            }
-            Setting::SenderMessages(count) => runtime.sender_messages = count,
-            Setting::SenderBytes(bytes) => runtime.sender_bytes = bytes,
-            Setting::SenderFileBytes(bytes) => runtime.sender_file_bytes = bytes,
-            Setting::NewDeviceDiskShare(share) => runtime.new_device_capacity_percent = share,
-            Setting::SharedNetworks(networks) => runtime.shared_networks = networks,
-            Setting::BannedNetworks(networks) => runtime.banned_networks = networks,
-            Setting::TimestampSkewMs(ms) => runtime.timestamp_skew_ms = Some(ms),
-            Setting::Acknowledgement(mode) => runtime.acknowledgement = Some(mode),
-            Setting::StunUrls(urls) => runtime.stun_urls = Some(urls),
-            Setting::TurnUrls(urls) => runtime.turn_urls = Some(urls),
-            Setting::PongRetentionMs(ms) => runtime.pong_retention_ms = Some(ms),
-        }
+    pub fn set(&mut self, mut setting: Setting) {
+        self.swap(&mut setting);
     }
 
     /// Returns all settings with their current values.
     pub fn all(&self) -> Vec<Setting> {
-        let (client_limits, runtime, shard_quotas) =
-            (&self.client_limits, &self.runtime, self.shard_quotas());
-        vec![
-            Setting::MessageBytes(client_limits.max_message_bytes),
-            Setting::DefaultTtlMs(self.default_ttl_ms),
-            Setting::MaxTtlMs(client_limits.max_ttl_ms),
-            Setting::RequestsPerSecond(client_limits.requests_per_second),
-            Setting::RequestsBurst(client_limits.requests_burst),
-            Setting::Registration(runtime.registration.unwrap_or_default()),
-            Setting::Files(runtime.files),
-            Setting::EphemeralFrames(runtime.ephemeral_frames),
-            Setting::Push(runtime.push),
-            Setting::DeviceBandwidth(runtime.device_rate),
-            Setting::ConnectionBandwidth(runtime.link_rate),
-            Setting::RegistrationsPerHour(runtime.registrations_per_hour),
-            Setting::RegistrationsBurst(runtime.registrations_burst),
-            Setting::ConnectionsPerAddress(runtime.connections_per_address),
-            Setting::MailboxMessages(shard_quotas.max_mailbox_messages),
-            Setting::MailboxBytes(shard_quotas.max_mailbox_bytes),
-            Setting::SenderShare(shard_quotas.shares.sender_percent),
-            Setting::NewDeviceShare(shard_quotas.shares.new_devices_percent),
-            Setting::UnregisteredMessages(shard_quotas.max_unregistered_messages),
-            Setting::UnregisteredBytes(shard_quotas.max_unregistered_bytes),
-            Setting::SenderMessages(runtime.sender_messages),
-            Setting::SenderBytes(runtime.sender_bytes),
-            Setting::SenderFileBytes(runtime.sender_file_bytes),
-            Setting::NewDeviceDiskShare(runtime.new_device_capacity_percent),
-            Setting::SharedNetworks(runtime.shared_networks.clone()),
-            Setting::BannedNetworks(runtime.banned_networks.clone()),
-            Setting::TimestampSkewMs(runtime.timestamp_skew_ms()),
-            Setting::Acknowledgement(runtime.acknowledgement.unwrap_or_default()),
-            Setting::StunUrls(runtime.stun_urls.clone().unwrap_or_default()),
-            Setting::TurnUrls(runtime.turn_urls.clone().unwrap_or_default()),
-            Setting::PongRetentionMs(runtime.pong_retention_ms()),
-        ]
+        let mut all = Vec::from_iter(DEFINITIONS.iter().map(|it| it.default.clone()));
+        let mut copy = self.clone();
+        all.iter_mut().for_each(|setting| copy.swap(setting));
+        all
+    }
+
+    /// Exchanges the value in `setting` with the stored value. This is the only place that maps
+    /// settings to fields. If no value is stored yet, `setting` keeps its value.
+    fn swap(&mut self, setting: &mut Setting) {
+        fn swap_optional<T: Clone>(value: &mut T, stored: &mut Option<T>) {
+            swap(stored.get_or_insert_with(|| value.clone()), value);
+        }
+        let (client_limits, runtime) = (&mut self.client_limits, &mut self.runtime);
+        match setting {
+            Setting::MessageBytes(value) => swap(value, &mut client_limits.max_message_bytes),
+            Setting::DefaultTtlMs(value) => swap(value, &mut self.default_ttl_ms),
+            Setting::MaxTtlMs(value) => swap(value, &mut client_limits.max_ttl_ms),
+            Setting::RequestsPerSecond(value) => {
+                swap(value, &mut client_limits.requests_per_second)
+            }
+            Setting::RequestsBurst(value) => swap(value, &mut client_limits.requests_burst),
+            Setting::Registration(value) => swap_optional(value, &mut runtime.registration),
+            Setting::Files(value) => swap(value, &mut runtime.files),
+            Setting::EphemeralFrames(value) => swap(value, &mut runtime.ephemeral_frames),
+            Setting::Push(value) => swap(value, &mut runtime.push),
+            Setting::DeviceBandwidth(value) => swap(value, &mut runtime.device_rate),
+            Setting::ConnectionBandwidth(value) => swap(value, &mut runtime.link_rate),
+            Setting::RegistrationsPerHour(value) => {
+                swap(value, &mut runtime.registrations_per_hour)
+            }
+            Setting::RegistrationsBurst(value) => swap(value, &mut runtime.registrations_burst),
+            Setting::ConnectionsPerAddress(value) => {
+                swap(value, &mut runtime.connections_per_address)
+            }
+            Setting::MailboxMessages(value) => {
+                swap(value, &mut self.shard_quotas_mut().max_mailbox_messages)
+            }
+            Setting::MailboxBytes(value) => {
+                swap(value, &mut self.shard_quotas_mut().max_mailbox_bytes)
+            }
+            Setting::SenderShare(value) => {
+                swap(value, &mut self.shard_quotas_mut().shares.sender_percent)
+            }
+            Setting::NewDeviceShare(value) => {
+                swap(value, &mut self.shard_quotas_mut().shares.new_devices_percent)
+            }
+            Setting::UnregisteredMessages(value) => {
+                swap(value, &mut self.shard_quotas_mut().max_unregistered_messages)
+            }
+            Setting::UnregisteredBytes(value) => {
+                swap(value, &mut self.shard_quotas_mut().max_unregistered_bytes)
+            }
+            Setting::SenderMessages(value) => swap(value, &mut runtime.sender_messages),
+            Setting::SenderBytes(value) => swap(value, &mut runtime.sender_bytes),
+            Setting::SenderFileBytes(value) => swap(value, &mut runtime.sender_file_bytes),
+            Setting::NewDeviceDiskShare(value) => {
+                swap(value, &mut runtime.new_device_capacity_percent)
+            }
+            Setting::SharedNetworks(value) => swap(value, &mut runtime.shared_networks),
+            Setting::BannedNetworks(value) => swap(value, &mut runtime.banned_networks),
+            Setting::TimestampSkewMs(value) => swap_optional(value, &mut runtime.timestamp_skew_ms),
+            Setting::Acknowledgement(value) => swap_optional(value, &mut runtime.acknowledgement),
+            Setting::StunUrls(value) => swap_optional(value, &mut runtime.stun_urls),
+            Setting::TurnUrls(value) => swap_optional(value, &mut runtime.turn_urls),
+            Setting::PongRetentionMs(value) => swap_optional(value, &mut runtime.pong_retention_ms),
+        }
     }
 
     /// Validates the settings that operators can change.
@@ -215,67 +182,20 @@ impl ClusterSettings {
     /// # Errors
     /// Returns a [`SettingError`] for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), SettingError> {
-        const MINUTE_MS: u64 = 60_000;
-        const KIB: u64 = 1024;
-        const MIB: u64 = 1024 * KIB;
-        let (client_limits, limits, runtime) =
-            (&self.client_limits, &self.shard_config, &self.runtime);
-        let quotas = self.shard_quotas();
-        // For some limits, 0 means unlimited. Convert 0 to `u64::MAX` for those limits, so that 0
-        // is not rejected for being below the minimum.
-        let zero_as_unlimited = |bytes: u64| if bytes == 0 { u64::MAX } else { bytes };
-        let checks: [((&str, &str), u64, u64, u64); 27] = [
-            (MESSAGE_SIZE, client_limits.max_message_bytes, KIB, MAX_CONTENT_BYTES as u64),
-            (TTL_MAX, client_limits.max_ttl_ms, MINUTE_MS, limits.max_ttl_ms),
-            (TTL_DEFAULT, self.default_ttl_ms, 1000, client_limits.max_ttl_ms),
-            (REQUESTS_PER_SECOND, client_limits.requests_per_second.into(), 1, 1_000_000),
-            (REQUESTS_BURST, client_limits.requests_burst.into(), 1, 1_000_000),
-            (DEVICE_RATE, zero_as_unlimited(runtime.device_rate), KIB, u64::MAX),
-            (LINK_RATE, zero_as_unlimited(runtime.link_rate), KIB, u64::MAX),
-            (REGISTRATIONS_PER_HOUR, runtime.registrations_per_hour.into(), 0, 1_000_000),
-            (REGISTRATIONS_BURST, runtime.registrations_burst.into(), 1, 1_000_000),
-            (SENDER_SHARE, quotas.shares.sender_percent.into(), 1, 100),
-            (NEW_DEVICE_SHARE, quotas.shares.new_devices_percent.into(), 1, 100),
-            (MAILBOX_MESSAGES, quotas.max_mailbox_messages.into(), 100, 100_000),
-            (MAILBOX_SIZE, quotas.max_mailbox_bytes, MIB, 1024 * MIB),
-            (UNREGISTERED_MESSAGES, quotas.max_unregistered_messages.into(), 1, 10_000),
-            (UNREGISTERED_SIZE, quotas.max_unregistered_bytes, KIB, 64 * MIB),
-            (DEDUP_WINDOW, limits.dedup_window_ms, MINUTE_MS, 24 * 60 * MINUTE_MS),
-            (
-                SENDER_MESSAGES,
-                zero_as_unlimited(runtime.sender_messages.into()),
-                MIN_SENDER_QUOTA.0,
-                u64::MAX,
-            ),
-            (SENDER_SIZE, zero_as_unlimited(runtime.sender_bytes), MIN_SENDER_QUOTA.1, u64::MAX),
-            (SENDER_FILES_SIZE, zero_as_unlimited(runtime.sender_file_bytes), MIB, u64::MAX),
-            (NEW_DEVICE_DISK_SHARE, runtime.new_device_capacity_percent.into(), 1, 100),
-            // Limit the length of the lists of shared and banned networks, because they are
-            // searched for every request.
-            (SHARED_NETWORKS, runtime.shared_networks.len() as u64, 0, 100),
-            (BANNED_NETWORKS, runtime.banned_networks.len() as u64, 0, 1_000),
-            (TIMESTAMP_SKEW, runtime.timestamp_skew_ms(), 1000, 24 * 60 * MINUTE_MS),
-            (PONG_RETENTION, runtime.pong_retention_ms(), 1000, limits.max_ttl_ms),
-            (
-                STUN_URLS,
-                count_invalid_urls(runtime.stun_urls.as_deref(), ["stun:", "stuns:"]),
-                0,
-                0,
-            ),
-            (
-                TURN_URLS,
-                count_invalid_urls(runtime.turn_urls.as_deref(), ["turn:", "turns:"]),
-                0,
-                0,
-            ),
-            // A connection limit above 1,000,000 would have no effect, because no listener accepts
-            // that many connections.
-            (CONNECTIONS_BY_ADDRESS, runtime.connections_per_address.into(), 0, 1_000_000),
-        ];
-        match checks.iter().find(|(_, value, min, max)| !(min..=max).contains(&value)) {
-            Some(&((setting, bounds), ..)) => Err(SettingError { setting, bounds }),
-            None => Ok(()),
-        }
+        self.all().iter().try_for_each(Setting::validate)?;
+        let at_most = |setting: Setting, max_ms: u64, name: &str| {
+            if setting.raw().as_u64() <= Some(max_ms) {
+                return Ok(());
+            }
+            let allowed = format!("at most {name}, which is {}", Unit::Milliseconds.format(max_ms));
+            Err(SettingError { setting: setting.name(), value: setting.text(), allowed })
+        };
+        // The shards' limit is fixed when a cluster is formed, so it can be below today's maximum.
+        let (max_ttl, shard_limit) = (self.client_limits.max_ttl_ms, self.shard_config.max_ttl_ms);
+        at_most(Setting::MaxTtlMs(max_ttl), shard_limit, "the shards' limit")?;
+        at_most(Setting::DefaultTtlMs(self.default_ttl_ms), max_ttl, "`max-ttl`")?;
+        let pong_retention = Setting::PongRetentionMs(self.runtime.pong_retention_ms());
+        at_most(pong_retention, shard_limit, "the shards' limit")
     }
 }
 
@@ -330,12 +250,11 @@ pub struct ClientLimits {
 
 impl Default for ClientLimits {
     fn default() -> Self {
-        let policy = ClientPolicy::default();
         Self {
-            max_message_bytes: policy.max_content_bytes as u64,
-            max_ttl_ms: u64::try_from(policy.max_ttl.as_millis()).unwrap_or(u64::MAX),
-            requests_per_second: policy.requests_per_second,
-            requests_burst: policy.requests_burst,
+            max_message_bytes: defaults::MESSAGE_SIZE,
+            max_ttl_ms: defaults::MAX_TTL,
+            requests_per_second: defaults::REQUESTS_PER_SECOND,
+            requests_burst: defaults::REQUESTS_BURST,
         }
     }
 }
@@ -409,24 +328,23 @@ pub struct RuntimeSettings {
 
 impl Default for RuntimeSettings {
     fn default() -> Self {
-        let policy = ClientPolicy::default();
         Self {
             registration: None,
-            files: policy.files_enabled,
-            ephemeral_frames: policy.ephemeral_frames_enabled,
-            push: policy.push_enabled,
-            device_rate: policy.device_rate,
-            link_rate: policy.link_rate,
-            registrations_per_hour: policy.registrations_per_hour,
-            registrations_burst: policy.registrations_burst,
-            connections_per_address: policy.max_connections_per_address,
+            files: defaults::FILES,
+            ephemeral_frames: defaults::EPHEMERAL_FRAMES,
+            push: defaults::PUSH,
+            device_rate: defaults::DEVICE_BANDWIDTH,
+            link_rate: defaults::CONNECTION_BANDWIDTH,
+            registrations_per_hour: defaults::REGISTRATIONS_PER_HOUR,
+            registrations_burst: defaults::REGISTRATIONS_BURST,
+            connections_per_address: defaults::CONNECTIONS_PER_ADDRESS,
             shard_quotas: None,
-            sender_messages: policy.max_sender_messages,
-            sender_bytes: policy.max_sender_bytes,
-            new_device_capacity_percent: 10,
+            sender_messages: defaults::SENDER_MESSAGES,
+            sender_bytes: defaults::SENDER_SIZE,
+            new_device_capacity_percent: defaults::NEW_DEVICE_DISK_SHARE,
             quotas: BTreeMap::new(),
             shared_networks: Vec::new(),
-            sender_file_bytes: policy.max_sender_file_bytes,
+            sender_file_bytes: defaults::SENDER_FILES_SIZE,
             banned_networks: Vec::new(),
             timestamp_skew_ms: None,
             acknowledgement: None,
@@ -447,13 +365,12 @@ impl RuntimeSettings {
     /// Returns how long a message is kept after only a WebSocket Pong has confirmed it, in
     /// milliseconds.
     pub fn pong_retention_ms(&self) -> u64 {
-        self.pong_retention_ms.unwrap_or(DEFAULT_PONG_RETENTION_MS)
+        self.pong_retention_ms.unwrap_or(defaults::PONG_RETENTION)
     }
 
     /// Returns the maximum allowed skew of client timestamps, in milliseconds.
     pub fn timestamp_skew_ms(&self) -> u64 {
-        let default = || u64::try_from(ClientPolicy::default().max_timestamp_skew.as_millis());
-        self.timestamp_skew_ms.unwrap_or_else(|| default().unwrap_or(u64::MAX))
+        self.timestamp_skew_ms.unwrap_or(defaults::TIMESTAMP_SKEW)
     }
 }
 
@@ -462,38 +379,22 @@ impl RuntimeSettings {
 /// # Errors
 /// Returns a [`SettingError`] for the first value that is out of range.
 pub fn validate_quota(quota: &Quota) -> Result<(), SettingError> {
-    const MIB: u64 = 1024 * 1024;
-    let (messages, bytes) = (quota.stored_messages.map(u64::from), quota.stored_bytes);
-    let checks = [
-        (SENDER_MESSAGES, messages.filter(|max| *max > 0), MIN_SENDER_QUOTA.0..=u64::MAX),
-        (SENDER_SIZE, bytes.filter(|max| *max > 0), MIN_SENDER_QUOTA.1..=u64::MAX),
-        (MAILBOX_MESSAGES, quota.mailbox_messages.map(u64::from), 100..=100_000),
-        (MAILBOX_SIZE, quota.mailbox_bytes, MIB..=1024 * MIB),
-        (SENDER_FILES_SIZE, quota.file_bytes.filter(|max| *max > 0), MIB..=u64::MAX),
-        (
-            ("rate", "at least 1KiB per second, or `none` for no limit"),
-            quota.rate.filter(|rate| *rate > 0),
-            1024..=u64::MAX,
-        ),
+    let settings = [
+        quota.stored_messages.map(Setting::SenderMessages),
+        quota.stored_bytes.map(Setting::SenderBytes),
+        quota.mailbox_messages.map(Setting::MailboxMessages),
+        quota.mailbox_bytes.map(Setting::MailboxBytes),
+        quota.file_bytes.map(Setting::SenderFileBytes),
     ];
-    match checks.iter().find(|(_, value, range)| value.is_some_and(|value| !range.contains(&value)))
-    {
-        Some(&((setting, valid_range), ..)) => Err(SettingError { setting, bounds: valid_range }),
-        None => Ok(()),
-    }
-}
-
-/// Returns the number of STUN or TURN URLs that lack a host or one of the given schemes.
-fn count_invalid_urls(urls: Option<&[String]>, schemes: [&str; 2]) -> u64 {
-    let is_invalid = |url: &&String| {
-        let host = schemes.iter().find_map(|scheme| url.strip_prefix(scheme));
-        host.is_none_or(|host| host.is_empty() || host.starts_with('/'))
-    };
-    urls.into_iter().flatten().filter(is_invalid).count() as u64
+    settings.iter().flatten().try_for_each(Setting::validate)?;
+    let rate = quota.rate.map_or(Ok(()), |rate| Setting::DeviceBandwidth(rate).validate());
+    rate.map_err(|error| SettingError { setting: "rate", ..error })
 }
 
 #[cfg(test)]
 mod tests {
+    use heliograph_cluster_api::settings::Definition;
+
     use super::*;
 
     #[test]
@@ -533,7 +434,7 @@ mod tests {
     fn every_setting_is_listed_with_its_set_value() {
         let mut settings = ClusterSettings::default();
         let listed = settings.all();
-        assert!(listed.iter().map(Setting::name).eq(Setting::ALL.iter().map(|(name, _)| *name)));
+        assert!(listed.iter().eq(DEFINITIONS.iter().map(|definition| &definition.default)));
         // Assigning each setting the value that it already has must leave all settings unchanged.
         for setting in &listed {
             settings.set(setting.clone());
@@ -567,11 +468,22 @@ mod tests {
             ("turn-urls", "turn:a.example:1"),
             ("pong-retention", "2h"),
         ] {
-            settings.set(Setting::parse(name, text).unwrap().unwrap());
+            settings.set(Definition::find(name).unwrap().parse(text).unwrap());
             let is_listed = |item: &Setting| (item.name(), item.text().as_str()) == (name, text);
             assert_eq!(settings.all().iter().filter(|item| is_listed(item)).count(), 1, "{name}");
             assert_eq!(settings.validate(), Ok(()));
         }
+    }
+
+    #[test]
+    fn new_cluster_overrides_only_quotas_that_shard_config_lacks() {
+        let settings = ClusterSettings::initial([Setting::MailboxMessages(200)]);
+        assert_eq!(settings.shard_config.max_mailbox_messages, 200);
+        assert_eq!(settings.runtime.shard_quotas, None);
+        assert_eq!(settings.runtime.registration, Some(RegistrationPolicy::Open));
+        assert_eq!(settings.runtime.pong_retention_ms, None, "release 0.2 cannot read this field");
+        let settings = ClusterSettings::initial([Setting::UnregisteredMessages(5)]);
+        assert_eq!(settings.shard_quotas().max_unregistered_messages, 5);
     }
 
     #[test]

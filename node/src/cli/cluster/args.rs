@@ -7,8 +7,8 @@ use clap::{
     builder::{PossibleValue, PossibleValuesParser},
 };
 use heliograph_cluster_api::{
-    Setting, SettingError,
     admin::{DeadLetterId, ParseDeadLetterIdError},
+    settings::{DEFINITIONS, Definition},
 };
 
 use crate::cli::console::OutputFormat;
@@ -199,18 +199,14 @@ pub(super) struct SetArgs {
 
 /// Returns a parser that accepts the name of any setting and lists the descriptions in the help.
 fn setting_names() -> PossibleValuesParser {
-    let current =
-        Setting::ALL.iter().map(|(name, about)| PossibleValue::new(*name).help(about.trim()));
-    let deprecated = Setting::RENAMED.iter().map(|(name, _)| PossibleValue::new(*name).hide(true));
-    current.chain(deprecated).into()
-}
-
-impl SetArgs {
-    /// Parses the setting's name and value.
-    pub(super) fn parse(&self) -> Result<Setting, SettingError> {
-        Setting::parse(&self.setting, &self.value)
-            .expect("clap has already validated the setting name")
-    }
+    let current = DEFINITIONS.iter().map(|definition| {
+        let Definition { allowed, default, .. } = definition;
+        let help =
+            format!("{}. Must be {allowed} [default: {}]", definition.summary(), default.text());
+        PossibleValue::new(definition.name()).help(help)
+    });
+    let deprecated = DEFINITIONS.iter().flat_map(|definition| definition.deprecated_names);
+    current.chain(deprecated.map(|name| PossibleValue::new(*name).hide(true))).into()
 }
 
 /// Arguments of `cluster dead-letters`.

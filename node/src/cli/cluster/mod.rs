@@ -28,6 +28,7 @@ use heliograph_client::{NodeChange, NodeChangeOutcome};
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
+use heliograph_cluster_api::settings::Definition;
 use serde_json::json;
 
 pub(crate) use self::{
@@ -131,10 +132,11 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 }
 
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
-    if let Some(new) = heliograph_cluster_api::Setting::replacement_for(&args.setting) {
-        eprintln!("warning: setting `{}` is deprecated; use `{new}`", args.setting);
+    let definition = Definition::find(&args.setting).expect("clap has validated the name");
+    if definition.name() != args.setting {
+        eprintln!("warning: setting `{}` is deprecated; use `{}`", args.setting, definition.name());
     }
-    let setting = args.parse().or_exit(ExitReason::Configuration)?;
+    let setting = definition.parse(&args.value).or_exit(ExitReason::Configuration)?;
     ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
     print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");
     Ok(())

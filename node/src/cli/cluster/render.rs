@@ -75,8 +75,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
 pub(super) fn format_settings(settings: &[Setting]) -> String {
     let mut rows = vec![["SETTING", "VALUE", "DESCRIPTION"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(|setting| {
-        let description = Setting::ALL.iter().find(|(name, _)| *name == setting.name());
-        let description = description.map_or("", |(_, description)| description.trim());
+        let description = setting.definition().summary();
         vec![setting.name().to_owned(), setting.text(), description.to_owned()]
     }));
     format_table(&rows)

@@ -10,7 +10,6 @@
 //! ```
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
@@ -19,21 +18,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use heliograph_server::Subnet;
 use serde::{Deserialize, Serialize};
 
 use super::{DevArgs, ports};
 use crate::{
     cli::init_tls,
     clock, cluster_id,
-    config::{
-        AcmeSection, AdminSection, CallsSection, ClientSection, ClientTls, ClusterSection, Config,
-        HealthSection, LimitsSection, LogSection, MemberSection, MeshSection, MetricsSection,
-        MosaicSection, NodeSection, PeerSection, PushSection, ShutdownSection, Size,
-        StorageSection, TracesSection,
-    },
     exit::{ExitError, ExitReason, OrExit as _},
-    frontends::OperatorInfo,
     fs_util::{self, FileMode},
     pki::NodeSpec,
 };
@@ -238,7 +229,7 @@ impl DevLayout {
     /// last run.
     pub(super) fn write_configs(&self) -> Result<(), ExitError> {
         for node in &self.nodes {
-            let text = to_toml(self.node_config(node)).context("cannot serialize TOML")?;
+            let text = self.node_config(node);
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
             let context = || format!("cannot write {}", node.config_path().display());
             fs_util::create_private_dir(&node.dir)
@@ -251,77 +242,66 @@ impl DevLayout {
         Ok(())
     }
 
-    fn node_config(&self, node: &NodeLayout) -> Config {
-        let tls = self.dir.join("tls");
+    fn node_config(&self, node: &NodeLayout) -> toml::Table {
+        let path = |path: PathBuf| path.display().to_string();
+        let tls_file = |name: &str| path(self.dir.join("tls").join(name));
         let [name, _] = init_tls::node_file_stems(node.id);
-        let members = self.nodes.iter().map(|node| MemberSection {
-            id: node.id,
-            address: node.peer.to_string(),
-            zone: String::new(),
-        });
+        let member = |node: &NodeLayout| {
+            toml::toml! {
+                id = (node.id)
+                address = (node.peer.to_string())
+            }
+        };
         // Use 1 replica for 2 nodes, because 2 replicas tolerate no more failures than 1.
         let replicas = if self.nodes.len() < usize::from(REPLICAS) { 1 } else { REPLICAS };
-        Config {
-            node: NodeSection {
-                id: node.id,
-                data_dir: node.data_dir(),
-                join_token_file: None,
-                worker_threads: Some(worker_threads(self.nodes.len())),
-            },
-            cluster: ClusterSection {
-                id: self.cluster_id.clone(),
-                members: members.collect(),
-                shards: shard_count(self.nodes.len()),
-                replicas,
-                replace_after: REPLACE_AFTER,
-                ignore_drift: Vec::new(),
-            },
-            peer: PeerSection {
-                listen: node.peer,
-                certificate_file: tls.join(format!("{name}.crt")),
-                private_key_file: tls.join(format!("{name}.key")),
-                ca_file: tls.join("cluster-ca.crt"),
-            },
-            client: ClientSection {
-                tls: ClientTls::Off,
-                websocket_url: Some(format!("ws://{}/ws", node.http)),
-                // Let each protocol frontend, such as Mosaic, use all worker threads. A development
-                // cluster has no malicious clients, and a CPU limit would slow down benchmarks.
-                frontend_cpu_share: 100,
-                ..ClientSection::with_listen(node.http)
-            },
-            admin: AdminSection { listen: node.admin, token_file: Some(self.token_path()) },
-            acme: AcmeSection::default(),
-            health: HealthSection::default(),
-            metrics: MetricsSection::default(),
-            calls: CallsSection::default(),
-            mesh: MeshSection {
-                listen: Some(node.mqtt),
-                trusted_networks: Subnet::LOOPBACK.to_vec(),
-                ..MeshSection::default()
-            },
-            mosaic: MosaicSection { listen: Some(node.mosaic), ..MosaicSection::default() },
-            push: PushSection::default(),
-            // All clients of a development cluster are local and trusted, so disable the limits
-            // that protect against abusive clients.
-            limits: LimitsSection {
-                sender_share: 100,
-                new_device_share: 100,
-                new_device_disk_share: 100,
-                sender_messages: 0,
-                sender_size: Size(0),
-                registrations_per_hour: 0,
-                connections_per_address: 0,
-                shared_networks: Subnet::LOOPBACK.to_vec(),
-                ..LimitsSection::default()
-            },
-            storage: StorageSection::default(),
-            operator: OperatorInfo::default(),
-            log: LogSection::default(),
-            traces: TracesSection::default(),
-            shutdown: ShutdownSection { timeout: NODE_SHUTDOWN_TIMEOUT, ..Default::default() },
-            deprecations: Vec::new(),
-            explicit_keys: BTreeSet::new(),
+        let loopback = vec!["127.0.0.0/8", "::1/128"];
+        // All clients of a development cluster are local and trusted, so disable the limits that
+        // protect against abusive clients. A CPU limit would also slow down benchmarks.
+        let limits = toml::toml! {
+            sender-share = 100
+            new-device-share = 100
+            new-device-disk-share = 100
+            sender-messages = 0
+            sender-size = "0B"
+            registrations-per-hour = 0
+            connections-per-address = 0
+            shared-networks = (loopback.clone())
+        };
+        // These limits are only initial values, so `cluster set` must not cause a drift warning.
+        let initial_keys = Vec::from_iter(limits.keys().map(|name| format!("limits.{name}")));
+        toml::toml! {
+            limits = limits
+            [node]
+            id = (node.id)
+            data-dir = (path(node.data_dir()))
+            worker-threads = (worker_threads(self.nodes.len()))
+            [cluster]
+            id = (self.cluster_id.as_str())
+            members = (Vec::from_iter(self.nodes.iter().map(member)))
+            shards = (shard_count(self.nodes.len()))
+            replicas = replicas
+            replace-after = (format!("{}s", REPLACE_AFTER.as_secs()))
+            ignore-drift = initial_keys
+            [peer]
+            listen = (node.peer.to_string())
+            certificate-file = (tls_file(&format!("{name}.crt")))
+            private-key-file = (tls_file(&format!("{name}.key")))
+            ca-file = (tls_file("cluster-ca.crt"))
+            [client]
+            listen = (node.http.to_string())
+            tls = "off"
+            websocket-url = (format!("ws://{}/ws", node.http))
+            frontend-cpu-share = 100
+            [admin]
+            listen = (node.admin.to_string())
+            token-file = (path(self.token_path()))
+            [mesh]
+            listen = (node.mqtt.to_string())
+            trusted-networks = loopback
+            [mosaic]
+            listen = (node.mosaic.to_string())
+            [shutdown]
+            timeout = (format!("{}s", NODE_SHUTDOWN_TIMEOUT.as_secs()))
         }
     }
 
@@ -450,29 +430,6 @@ fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
             .or_exit(ExitReason::DataDirectory),
         _ => Ok(()),
     }
-}
-
-/// Serializes a generated node configuration as TOML.
-///
-/// A node warns if its file sets a cluster setting to another value than the cluster uses, for
-/// example after `cluster set`. To prevent these warnings, settings with their default value are
-/// omitted. The other settings are listed in `cluster.ignore-drift`.
-fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
-    let defaults = toml::Table::try_from(LimitsSection::default())?;
-    let limits = toml::Table::try_from(&config.limits)?;
-    let changed = limits.iter().filter(|(key, value)| defaults.get(*key) != Some(value));
-    config.cluster.ignore_drift = changed.map(|(key, _)| format!("limits.{key}")).collect();
-    let mut table = toml::Table::try_from(&config)?;
-    for key in crate::config::drift::BOOTSTRAP_KEYS {
-        if let Some((section, name)) = key.split_once('.')
-            && section != "cluster"
-            && !config.cluster.ignore_drift.iter().any(|initial| initial == key)
-            && let Some(toml::Value::Table(section)) = table.get_mut(section)
-        {
-            section.remove(name);
-        }
-    }
-    toml::to_string(&table)
 }
 
 #[cfg(test)]

@@ -1,0 +1,591 @@
+//! Tests of configuration parsing and error messages.
+
+use std::{collections::BTreeMap, path::Path};
+
+use heliograph_cluster_api::{
+    RegistrationPolicy,
+    settings::{Allowed, DEFINITIONS, Definition},
+};
+use serde_json::{Value, json};
+
+use super::{
+    schema::{KEYS, to_text},
+    *,
+};
+
+const CLUSTER: &str = r#"
+[cluster]
+id = "000102030405060708090a0b0c0d0e0f"
+members = [
+  { id = 1, address = "a.example:7400" },
+  { id = 2, address = "10.0.0.2:7400" },
+  { id = 3, address = "[fd00::3]:7400" },
+]
+"#;
+const NODE: &str = "[node]\nid = 2\ndata-dir = \"data\"\n";
+const PEER: &str =
+    "[peer]\ncertificate-file = \"n.crt\"\nprivate-key-file = \"n.key\"\nca-file = \"ca.crt\"\n";
+const CLIENT: &str = "[client]\ncertificate-file = \"s.crt\"\nprivate-key-file = \"s.key\"\n";
+
+fn minimal_config() -> String {
+    [CLUSTER, NODE, PEER, CLIENT].concat()
+}
+
+fn load_with(text: &str, environment: &[(&str, &str)]) -> Result<Config, String> {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["n.crt", "n.key", "ca.crt", "s.crt", "s.key"] {
+        std::fs::write(dir.path().join(name), "").unwrap();
+    }
+    let path = dir.path().join("heliograph.toml");
+    std::fs::write(&path, text).unwrap();
+    let environment =
+        environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let result = load(&path, environment);
+    // Format the full error chain as a user sees it, without the temporary directory.
+    result.map_err(|error| {
+        format!("{:#}", anyhow::Error::new(error))
+            .replace(&format!("{}/", dir.path().display()), "")
+    })
+}
+
+fn load_error(text: &str) -> String {
+    load_with(text, &[]).unwrap_err()
+}
+
+#[test]
+fn minimal_file_uses_documented_defaults() {
+    let config = load_with(&minimal_config(), &[]).unwrap();
+    assert_eq!(config.node.id, 2);
+    assert!(
+        config.node.data_dir.is_absolute(),
+        "paths should be resolved against the file's directory"
+    );
+    assert_eq!((config.cluster.shards, config.cluster.replicas), (16, 3));
+    assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
+    assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
+    assert_eq!(config.initial_settings().runtime.registration, Some(RegistrationPolicy::Open));
+    assert_eq!(config.shutdown.timeout, Duration::from_secs(20));
+}
+
+#[test]
+fn admin_token_file_is_optional_but_must_exist() {
+    let config = load_with(&minimal_config(), &[]).unwrap();
+    assert_eq!(config.admin.listen.to_string(), "127.0.0.1:7401");
+    assert_eq!(config.admin.token_file, None);
+    let with_token_file = |file| minimal_config() + "[admin]\ntoken-file = \"" + file + "\"\n";
+    let config = load_with(&with_token_file("n.key"), &[]).unwrap();
+    assert!(config.admin.token_file.is_some_and(|path| path.is_absolute()));
+    let error = load_error(&with_token_file("none"));
+    assert!(
+        error.contains("`admin.token-file` is set to none, which is not a readable"),
+        "{error}"
+    );
+}
+
+#[test]
+fn environment_overrides_file() {
+    let config = load_with(
+        &minimal_config(),
+        &[
+            ("HELIOGRAPH_NODE__ID", "3"),
+            ("HELIOGRAPH_CLIENT__LISTEN", "127.0.0.1:9000"),
+            ("HELIOGRAPH_NODE__DATA_DIR", "/elsewhere"),
+            ("HELIOGRAPH_SHUTDOWN__TIMEOUT", "5s"),
+            ("HELIOGRAPH_LOG__LEVEL", "info,heliograph_cluster=debug"),
+            ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "16MiB"),
+            ("HELIOGRAPH_CLUSTER__ID", "00000000000000000000000000000012"),
+            // Kubernetes sets the next two variables for a service named `heliograph`. They are
+            // not configuration overrides and must be ignored.
+            ("HELIOGRAPH_SERVICE_HOST", "10.0.0.1"),
+            ("HELIOGRAPH_PORT_8443_TCP", "tcp://10.0.0.1:8443"),
+            ("UNRELATED__ID", "9"),
+        ],
+    )
+    .unwrap();
+    assert_eq!(config.node.id, 3);
+    assert_eq!(config.client.listen.port(), 9000);
+    assert_eq!(config.node.data_dir, Path::new("/elsewhere"));
+    assert_eq!(config.shutdown.timeout, Duration::from_secs(5));
+    assert_eq!(config.log.level, "info,heliograph_cluster=debug");
+    assert_eq!(config.storage.log_segment_size, Size::mib(16));
+    assert_eq!(config.cluster.id, "00000000000000000000000000000012");
+}
+
+#[test]
+fn zero_from_environment_removes_size_limit() {
+    let environment = [("HELIOGRAPH_LIMITS__SENDER_FILES_SIZE", "0")];
+    let config = load_with(&minimal_config(), &environment).unwrap();
+    assert_eq!(config.initial_settings().runtime.sender_file_bytes, 0);
+}
+
+#[test]
+fn invalid_override_error_names_variable() {
+    assert_eq!(
+        load_with(&minimal_config(), &[("HELIOGRAPH_NODE__ID", "one")]).unwrap_err(),
+        "environment variable HELIOGRAPH_NODE__ID: invalid value `one`: `node.id` must be from \
+         1 to 65535"
+    );
+    let error = load_with(&minimal_config(), &[("HELIOGRAPH_CLIENT__LISTN", "x")]).unwrap_err();
+    assert!(error.contains("unknown key `client.listn`; valid keys in `client`: listen, tls"));
+}
+
+#[test]
+fn parse_errors_name_key_and_fix() {
+    let cases = [
+        (
+            minimal_config() + "tsl = \"off\"\n",
+            "unknown key `client.tsl`; valid keys in `client`: lis",
+        ),
+        (
+            minimal_config() + "[clinet]\n",
+            "unknown section `clinet`; valid sections: node, cluster, peer",
+        ),
+        (minimal_config().replace(NODE, ""), "the section `node` is missing"),
+        (minimal_config().replace("id = 2\n", ""), "`node.id` is missing"),
+        (minimal_config().replace("ca-file", "#"), "`peer.ca-file` is missing"),
+        (
+            minimal_config() + "tls = \"on\"\n",
+            "invalid value `on`: `client.tls` must be one of required, off",
+        ),
+        (minimal_config().replace("id = 2\n", "id = 70000\n"), "`node.id`"),
+        (minimal_config() + "timestamp-skew = 5\n", "`client.timestamp-skew`"),
+        (
+            minimal_config() + "listen = \"8443\"\n",
+            "`8443`: `client.listen` must be an IP address and port",
+        ),
+        (
+            minimal_config() + "[storage]\nlog-segment-size = \"64MB\"\n",
+            "`64MB`: `storage.log-segment-size` must be a size in B, KiB, MiB or GiB",
+        ),
+        ("[node\n".to_owned(), "heliograph.toml: "),
+    ];
+    for (text, expected) in cases {
+        let error = load_error(&text);
+        assert!(error.contains(expected), "{error}\n(expected: {expected})");
+        assert!(error.starts_with("heliograph.toml"), "{error}");
+    }
+}
+
+/// Returns a valid TOML value for the renamed configuration key `key`. The value differs from
+/// the key's default, so that a test can see its effect.
+fn sample_value(key: &str) -> &'static str {
+    match key.rsplit('.').next().unwrap() {
+        "max-connections" | "connections-per-address" | "max-hops" => "3",
+        "new-device-disk-share" | "new-device-share" => "33",
+        "max-memory" | "min-free-disk" | "device-bandwidth" | "connection-bandwidth" => "\"33MiB\"",
+        "allowed-cidrs" | "allowed-private-networks" => "[\"192.0.2.0/24\"]",
+        "ephemeral-frames" => "false",
+        "default-ttl" | "max-ttl" | "key-rotation-interval" => "\"33days\"",
+        "timeout" | "delay" => "\"33s\"",
+        "blocked-words" | "dht-bootstrap-nodes" => "[\"a.example:1\"]",
+        "jwks-url" | "map-attribution" => "\"https://a.example\"",
+        "sample-ratio" => "0.5",
+        _ => panic!("no sample value for {key}"),
+    }
+}
+
+/// Returns the minimal file with `value` assigned to each of `keys`.
+fn config_with(keys: &[&str], value: &str) -> String {
+    let mut sections = BTreeMap::<_, String>::new();
+    for key in keys {
+        let (section, name) = key.rsplit_once('.').unwrap();
+        sections.entry(section).or_default().push_str(&format!("{name} = {value}\n"));
+    }
+    let client = sections.remove("client").unwrap_or_default();
+    let others = sections.iter().map(|(section, lines)| match *section {
+        "mesh.issuers" => format!("[[{section}]]\nissuer = 'a'\naudience = 'b'\n{lines}"),
+        _ => format!("[{section}]\n{lines}"),
+    });
+    minimal_config() + &client + &others.collect::<String>()
+}
+
+/// Loads a configuration. Returns its values by key, and its warnings about deprecated names.
+/// File and directory paths are left out of the values.
+fn values_and_warnings(
+    text: &str,
+    environment: &[(&str, &str)],
+) -> (BTreeMap<String, String>, Vec<String>) {
+    let config = load_with(text, environment).unwrap();
+    let mut values = BTreeMap::new();
+    flatten("", &serde_json::to_value(&config).unwrap(), &mut values);
+    values.extend(config.settings.iter().map(|it| (it.definition().key.to_owned(), it.text())));
+    values.retain(|key, _| !key.ends_with("-file") && !key.ends_with("-dir"));
+    (values, config.deprecations.iter().map(ToString::to_string).collect())
+}
+
+#[test]
+fn deprecated_keys_work_with_warning_unless_replacement_is_set() {
+    let (defaults, _) = values_and_warnings(&minimal_config(), &[]);
+    for (old, new) in deprecated::renamed_keys() {
+        let value = sample_value(new);
+        let (expected, warnings) = values_and_warnings(&config_with(&[new], value), &[]);
+        assert!(expected != defaults && warnings.is_empty(), "{new}: {warnings:?}");
+        let warning = format!("configuration key `{old}` is deprecated; use `{new}`");
+        let actual = values_and_warnings(&config_with(&[old], value), &[]);
+        assert_eq!(actual, (expected, vec![warning]));
+        let error = load_error(&config_with(&[old, new], value));
+        let conflict = format!("`{old}` and its replacement `{new}` are both set");
+        assert!(error.starts_with("heliograph.toml:") && error.contains(&conflict), "{error}");
+    }
+}
+
+#[test]
+fn deprecated_variables_work_with_warning_unless_replacement_is_set() {
+    let file = minimal_config();
+    // Skip the keys in `mesh.issuers`. It is an array of tables, and an environment variable
+    // cannot set a single key inside such an array.
+    let keys = deprecated::renamed_keys().filter(|(old, _)| !old.contains("issuers"));
+    for (old, new) in keys {
+        let value = sample_value(new);
+        let (expected, _) = values_and_warnings(&config_with(&[new], value), &[]);
+        let [old, new] = [old, new].map(load::variable_name);
+        assert_eq!(values_and_warnings(&file, &[(&new, value)]), (expected.clone(), vec![]));
+        let warning = format!("environment variable `{old}` is deprecated; use `{new}`");
+        assert_eq!(values_and_warnings(&file, &[(&old, value)]), (expected, vec![warning]));
+        let error = load_with(&file, &[(&old, value), (&new, value)]).unwrap_err();
+        let conflict = format!("`{old}` and its replacement `{new}` are both set");
+        assert!(error.contains(&conflict), "{error}");
+    }
+    let issuers = "[{issuer=\"a\",audience=\"b\",keys-url=\"https://a.example\"}]";
+    let config = load_with(&file, &[("HELIOGRAPH_MESH__ISSUERS", issuers)]).unwrap();
+    assert_eq!(config.mesh.issuers[0].jwks_url.as_deref(), Some("https://a.example"));
+    assert_eq!(config.deprecations.len(), 1);
+}
+
+#[test]
+fn variable_overrides_file_across_deprecated_and_current_names() {
+    let names = ["shutdown.deadline", "shutdown.timeout"];
+    for (key, variable) in [(names[0], names[1]), (names[1], names[0])] {
+        let variable = load::variable_name(variable);
+        let config = load_with(&config_with(&[key], "'5s'"), &[(&variable, "7s")]).unwrap();
+        assert_eq!(config.shutdown.timeout, Duration::from_secs(7));
+    }
+}
+
+#[test]
+fn deprecated_values_work_with_warning() {
+    for (key, old, new) in deprecated::renamed_values() {
+        let file = |value| config_with(&[key], &format!("'{value}'"));
+        let (values, _) = values_and_warnings(&file(new), &[]);
+        let warning = format!("the value \"{old}\" of `{key}` is deprecated; use \"{new}\"");
+        let expected = (values, vec![warning]);
+        assert_eq!(values_and_warnings(&file(old), &[]), expected);
+        let variable = load::variable_name(key);
+        assert_eq!(values_and_warnings(&minimal_config(), &[(&variable, old)]), expected);
+    }
+    let text =
+        minimal_config().replace(NODE, &format!("ignore-drift = ['limits.ttl-max']\n{NODE}"));
+    assert_eq!(load_with(&text, &[]).unwrap().cluster.ignore_drift, ["limits.max-ttl"]);
+}
+
+#[test]
+fn error_in_deprecated_key_points_to_its_line() {
+    for value in ["'0s'", "5"] {
+        let text = config_with(&["shutdown.deadline"], value);
+        let error = load_error(&text);
+        let location = format!("heliograph.toml:{}:1: ", text.lines().count());
+        assert!(error.starts_with(&location), "{error}");
+    }
+}
+
+#[test]
+fn upgrade_notes_list_every_deprecated_name() {
+    let notes = include_str!("../../../docs/upgrade-notes.md");
+    let settings =
+        DEFINITIONS.iter().filter_map(|it| Some((*it.deprecated_names.first()?, it.name())));
+    // Release 0.2 had the bandwidth settings, but no configuration keys for them.
+    let keys = deprecated::renamed_keys().filter(|(_, new)| !new.ends_with("-bandwidth"));
+    let listed = keys.chain(settings).map(|(old, new)| format!("| `{old}` | `{new}` |"));
+    let listed = Vec::from_iter(listed);
+    listed.iter().for_each(|row| assert!(notes.contains(row), "{row}"));
+    assert_eq!(listed.len(), 21 + 8, "a deprecated name must keep working");
+}
+
+#[test]
+fn missing_file_error_names_path() {
+    let error = load(Path::new("/nowhere/h.toml"), []).unwrap_err();
+    assert_eq!(error.to_string(), "cannot read the configuration file /nowhere/h.toml");
+}
+
+/// Loads the minimal configuration with `key` set to `value`: first from the file, then from the
+/// environment. The default and maximum TTL are at their extremes, so neither limits the other.
+fn load_from_both_sources(key: &str, value: &Value) -> [Result<Config, String>; 2] {
+    let base = minimal_config() + "[limits]\ndefault-ttl = '1s'\nmax-ttl = '366days'\n";
+    let mut file = json!(base.parse::<toml::Table>().unwrap());
+    *key.split('.').fold(&mut file, |table, name| &mut table[name]) = value.clone();
+    let variable = load::variable_name(key);
+    [
+        load_with(&toml::to_string(&file).unwrap(), &[]),
+        load_with(&base, &[(&variable, &to_text(value))]),
+    ]
+}
+
+/// Returns the values that the reference page documents for a cluster setting, each as operators
+/// write it and as the admin API takes it.
+fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
+    let key = schema::Key::find(definition.key).unwrap();
+    let raw_default = definition.default.raw();
+    let mut values = vec![
+        (key.schema["default"].clone(), raw_default.clone()),
+        (definition.default.text().into(), raw_default),
+    ];
+    let pairs = match definition.allowed {
+        Allowed::Switch => json!([["on", true], ["off", false], [true, true], [false, false]]),
+        Allowed::OneOf(words) => words.iter().map(|word| json!([word, word])).collect(),
+        Allowed::Range { unit, min, max, can_be_unlimited } => {
+            let limits = [min, max].into_iter().filter(|limit| *limit < u64::MAX);
+            let special = [json!([0, 0]), json!(["none", 0])].into_iter();
+            let limits = limits.map(|limit| json!([unit.format(limit), limit]));
+            limits.chain(special.filter(|_| can_be_unlimited)).collect()
+        }
+        Allowed::Networks(max) => {
+            let (full, two) = (vec!["192.0.2.1/32"; max], ["203.0.113.0/24", "2001:db8::/32"]);
+            json!([["none", []], [two.join(","), two], [full, full]])
+        }
+        Allowed::Urls(_) => json!([["none", []]]),
+    };
+    values.extend(serde_json::from_value::<Vec<(Value, Value)>>(pairs).unwrap());
+    values
+}
+
+#[test]
+fn documented_setting_values_are_accepted_everywhere() {
+    for definition in DEFINITIONS {
+        for (written, raw) in documented_values(definition) {
+            let context = format!("{} = {written}", definition.key);
+            let request = json!({ definition.api_name(): raw }).to_string();
+            let from_api: Setting = serde_json::from_str(&request).expect(&context);
+            assert_eq!(from_api.validate(), Ok(()), "{context}");
+            let from_cli = Definition::find(definition.name()).unwrap().parse(&to_text(&written));
+            assert_eq!(from_cli.as_ref(), Ok(&from_api), "{context}");
+            for config in load_from_both_sources(definition.key, &written) {
+                let settings = config.expect(&context).initial_settings();
+                assert!(settings.all().contains(&from_api), "{context}");
+            }
+        }
+    }
+}
+
+#[test]
+fn setting_values_just_out_of_range_are_rejected_everywhere() {
+    for definition in DEFINITIONS {
+        let Allowed::Range { unit, min, max, can_be_unlimited } = definition.allowed else {
+            continue;
+        };
+        let outside = [Some(min - 1), max.checked_add(1)].into_iter().flatten();
+        for raw in outside.filter(|raw| *raw > 0 || !can_be_unlimited) {
+            let (text, allowed) = (unit.format(raw), definition.allowed);
+            let message = |name| format!("invalid value `{text}`: `{name}` must be {allowed}");
+            let error = definition.parse(&text).unwrap().validate().unwrap_err();
+            assert_eq!(error.to_string(), message(definition.name()));
+            let results = load_from_both_sources(definition.key, &text.as_str().into());
+            for (result, source) in results.into_iter().zip(["heliograph.toml:", "environment"]) {
+                let error = result.unwrap_err();
+                assert!(error.starts_with(source), "{error}");
+                assert!(error.ends_with(&message(definition.key)), "{error}");
+            }
+        }
+    }
+}
+
+#[test]
+fn documented_node_values_are_accepted_from_file_and_environment() {
+    // These values are allowed, but they conflict with other keys of the minimal configuration.
+    let conflicts = [
+        ("node.id", json!(65_535)),
+        ("cluster.replicas", json!(5)),
+        ("client.tls", json!("off")),
+        ("mosaic.inbox", json!("moderated")),
+        ("mosaic.inbox", json!("private")),
+    ];
+    let is_in_list = |name: &str| schema::Key::find(name.rsplit_once('.').unwrap().0).is_some();
+    for key in KEYS.iter().filter(|key| key.setting.is_none() && !is_in_list(&key.name)) {
+        let choices = key.choices().filter(|_| key.schema["type"] != "array");
+        let values = choices.unwrap_or_else(|| key.range().into_iter().flatten().collect());
+        for value in values.into_iter().chain(key.schema.get("default")) {
+            for result in load_from_both_sources(&key.name, value) {
+                match result {
+                    Err(error) if conflicts.contains(&(&key.name, value.clone())) => {
+                        assert!(!error.contains("invalid value"), "{error}");
+                    }
+                    result => assert_eq!(result.err(), None, "{} = {value}", key.name),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn string_from_environment_may_look_like_another_type() {
+    for name in ["1984", "true", "[club]"] {
+        let config = load_with(&minimal_config(), &[("HELIOGRAPH_OPERATOR__NAME", name)]).unwrap();
+        assert_eq!(config.operator.name.as_deref(), Some(name));
+    }
+}
+
+#[test]
+fn mesh_paths_are_relative_to_configuration_file() {
+    let mesh = "[mesh]\nchannel-key-file = 'k'\n\
+                [[mesh.issuers]]\nissuer = 'a'\naudience = 'b'\nsecret-file = 's'\n";
+    let config = load_with(&(minimal_config() + mesh), &[]).unwrap();
+    let dir = config.node.data_dir.parent().unwrap();
+    assert_eq!(config.mesh.channel_key_file, Some(dir.join("k")));
+    assert_eq!(config.mesh.issuers[0].secret_file, Some(dir.join("s")));
+}
+
+#[test]
+fn invalid_values_are_rejected_with_fix() {
+    let edit = |from: &str, to: &str| minimal_config().replace(from, to);
+    let cases = [
+        (edit("0a0b0c0d0e0f", ""), "`cluster.id` must be 32 hexadecimal digits"),
+        (edit("id = 2\n", "id = 4\n"), "`node.id` is 4, which is not in `cluster.members`"),
+        (
+            edit("id = 2\n", "id = 4\njoin-token-file = \"t\"\n"),
+            "`node.join-token-file` is set to t, which is not a readable file",
+        ),
+        (edit("id = 2\n", "id = 0\n"), "`node.id` must be from 1 to 65535"),
+        (edit("id = 3,", "id = 1,"), "lists node 1 twice"),
+        (edit("[fd00::3]", "a.example"), "lists the address a.example:7400 twice"),
+        (
+            edit("a.example:7400", "a.example"),
+            "`a.example`: `cluster.members.address` must be host:port",
+        ),
+        (
+            edit("[fd00::3]:", "fd00::3:"),
+            "`fd00::3:7400`: `cluster.members.address` must be host:port",
+        ),
+        (edit(NODE, &format!("shards = 0\n{NODE}")), "`cluster.shards` must be from"),
+        (
+            edit(NODE, &format!("replicas = 2\n{NODE}")),
+            "`2`: `cluster.replicas` must be one of 1, 3, 5",
+        ),
+        (
+            edit("id = 2\n", "id = 2\nworker-threads = 0\n"),
+            "`node.worker-threads` must be from 1 to 1024",
+        ),
+        (
+            edit(NODE, &format!("replace-after = \"5s\"\n{NODE}")),
+            "`5s`: `cluster.replace-after` must be a duration, at least 10s",
+        ),
+        (
+            edit(NODE, &format!("replicas = 5\n{NODE}")),
+            "`cluster.replicas` is 5, but `cluster.members` lists only 3 nodes",
+        ),
+        (
+            edit("certificate-file = \"s.crt\"\n", ""),
+            "`client.certificate-file` is missing; it is required for TLS",
+        ),
+        (edit("private-key-file = \"s.key\"\n", ""), "`client.private-key-file` is"),
+        (edit("ca.crt", "none.crt"), "`peer.ca-file` is set to none.crt, which is not"),
+        (
+            edit(CLIENT, "[client]\n[acme]\nnames = [\"10.0.0.1\"]\n"),
+            "`acme.names` must be DNS names such as",
+        ),
+        (
+            edit(CLIENT, "[client]\n[acme]\nnames = [\"a.org\"]\ndirectory = \"http://a\"\n"),
+            "`http://a`: `acme.directory` must be a URL that begins with https://",
+        ),
+    ];
+    for (text, expected) in cases {
+        let error = load_error(&text);
+        assert!(error.contains(expected), "{error}\n(expected: {expected})");
+    }
+}
+
+#[test]
+fn invalid_optional_sections_are_rejected_with_fix() {
+    let cases = [
+        ("[storage]\nlog-segment-size = \"1KiB\"\n", "GiB, from 1MiB to 1GiB"),
+        ("[storage]\nstate-cache-size = \"1B\"\n", "`storage.state-cache-size` must"),
+        ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be a duration, from 1s to 10m"),
+        ("[limits]\nmessage-size = \"1025KiB\"\n", "`limits.message-size` must be a size"),
+        (
+            "[limits]\ndefault-ttl = \"91days\"\n",
+            "`91days`: `limits.default-ttl` must be at most `max-ttl`, which is 90days",
+        ),
+        ("max-connections = 0\n", "`client.max-connections` must be at least 1"),
+        ("[calls]\nstun-urls = [\"t:1\"]\n", "`calls.stun-urls` must be addresses such"),
+        ("timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be a duration"),
+        ("[calls]\nturn-urls = [\"turn:t\"]\n", "requires `calls.turn-secret-file`"),
+        ("[mosaic]\nroles = []\n", "`mosaic.roles` must include at least one of"),
+        ("[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
+        ("[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be URLs"),
+        ("[acme]\nnames = [\"a.org\"]\n", "and `client.certificate-file` are both set"),
+        ("[log]\nlevel = \"loud=very\"\n", "`log.level` must be a level, or a filter"),
+        ("[log]\nlevel = \"warning\"\n", "`log.level` must be a level, or a filter"),
+        ("[log]\nlevel = \"\"\n", "`log.level` must be a level, or a filter"),
+    ];
+    for (text, expected) in cases {
+        let error = load_error(&(minimal_config() + text));
+        assert!(error.contains(expected), "{error}\n(expected: {expected})");
+    }
+}
+
+#[test]
+fn frontend_limits_out_of_range_are_rejected() {
+    let cases = [
+        (
+            minimal_config() + "frontend-cpu-share = 0\n",
+            "`0`: `client.frontend-cpu-share` must be from 1 to 100",
+        ),
+        (
+            minimal_config() + "[mosaic]\ndisk-share = 101\n",
+            "`101`: `mosaic.disk-share` must be from 0 to 100",
+        ),
+        (
+            minimal_config() + "[mosaic]\nanonymous-retention = \"0s\"\n",
+            "`mosaic.anonymous-retention`",
+        ),
+    ];
+    for (text, expected) in cases {
+        let error = load_error(&text);
+        assert!(error.contains(expected), "{error}\n(expected: {expected})");
+    }
+}
+
+#[test]
+fn initial_member_allows_missing_join_token_file() {
+    let text = minimal_config().replace("id = 2\n", "id = 2\njoin-token-file = \"t\"\n");
+    assert!(load_with(&text, &[]).is_ok());
+}
+
+#[test]
+fn plain_http_is_allowed_only_on_loopback() {
+    let without_tls =
+        |listen: &str| minimal_config() + &format!("tls = \"off\"\nlisten = \"{listen}\"\n");
+    for listen in ["127.0.0.1:8080", "[::1]:8080", "127.1.2.3:80"] {
+        load_with(&without_tls(listen), &[]).unwrap();
+    }
+    for listen in ["0.0.0.0:8080", "10.0.0.1:8080", "[::]:8080"] {
+        let error = load_error(&without_tls(listen));
+        assert!(error.contains("`client.tls` is \"off\", but `client.listen` is"), "{error}");
+    }
+}
+
+#[test]
+fn config_round_trips_through_toml() {
+    let config = load_with(&minimal_config(), &[]).unwrap();
+    let text = toml::to_string(&config).unwrap();
+    let reparsed: Config = toml::from_str(&text).unwrap();
+    assert_eq!(serde_json::to_value(&config).unwrap(), serde_json::to_value(&reparsed).unwrap());
+}
+
+/// Adds each value in the nested configuration `value` to `out`, under a key such as
+/// `client.listen`. For an array of tables, only the first table is used.
+fn flatten(prefix: &str, value: &Value, out: &mut BTreeMap<String, String>) {
+    match value {
+        Value::Object(map) => {
+            for (key, value) in map {
+                let key = if prefix.is_empty() { key.clone() } else { format!("{prefix}.{key}") };
+                flatten(&key, value, out);
+            }
+        }
+        Value::Array(items) if !items.first().is_some_and(Value::is_object) => {
+            drop(out.insert(prefix.to_owned(), value.to_string()));
+        }
+        Value::Array(items) => flatten(prefix, &items[0], out),
+        Value::Null => drop(out.insert(prefix.to_owned(), "–".to_owned())),
+        Value::String(text) => drop(out.insert(prefix.to_owned(), format!("\"{text}\""))),
+        other => drop(out.insert(prefix.to_owned(), other.to_string())),
+    }
+}
