@@ -6,9 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use heliograph_cluster_api::settings::{Allowed, DEFINITIONS};
 use heliograph_server::{
     HttpResponse, Port, Problem, RequestContext, ServerBuilder, codes, page_response,
 };
+use serde_json::{Value, json};
 
 /// Restricts the console to scripts, resources and requests from its own origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -49,14 +51,31 @@ impl Console {
 }
 
 fn file(path: &str) -> Result<HttpResponse, Problem> {
-    let (name, content) = FILES.iter().find(|(name, _)| *name == path).ok_or(codes::NOT_FOUND)?;
-    let content_type = match name.rsplit('.').next() {
+    let content = match FILES.iter().find(|(name, _)| *name == path) {
+        Some((_, content)) => Bytes::from_static(content),
+        None if path == "setting-definitions.js" => setting_definitions().into(),
+        None => return Err(codes::NOT_FOUND.into()),
+    };
+    let content_type = match path.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/html; charset=utf-8",
     };
-    Ok(page_response(content_type, CONTENT_SECURITY_POLICY, Bytes::from_static(content)))
+    Ok(page_response(content_type, CONTENT_SECURITY_POLICY, content))
+}
+
+/// Generates the JavaScript module that tells `settings.js` how to show each cluster setting.
+fn setting_definitions() -> String {
+    let definitions = DEFINITIONS.iter().map(|definition| {
+        let unit = match definition.allowed {
+            Allowed::Range { unit, .. } => Some(unit),
+            _ => None,
+        };
+        let (name, summary) = (definition.name(), definition.summary());
+        (definition.api_name(), json!({ "name": name, "summary": summary, "unit": unit }))
+    });
+    format!("export default {};\n", Value::from_iter(definitions))
 }
 
 #[cfg(test)]
