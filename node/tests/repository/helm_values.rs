@@ -205,3 +205,65 @@ fn chart_exposes_all_operator_and_frontend_config_keys() {
         assert_eq!(missing, [""; 0], "{section}");
     }
 }
+
+/// Returns the name of a configuration key as a chart value, such as `maxHops` for `max-hops`.
+fn camel_case(key: &str) -> String {
+    let mut words = key.split('-');
+    let first = words.next().unwrap().to_owned();
+    words.fold(first, |name, word| name + &word[..1].to_uppercase() + &word[1..])
+}
+
+/// Returns the values that an `enum` or a `oneOf` of constants allows, including deprecated ones.
+fn choices(schema: &Value) -> BTreeSet<&str> {
+    let list = |keyword: &str| schema[keyword].as_array().into_iter().flatten();
+    let current = list("enum").chain(list("oneOf").map(|variant| &variant["const"]));
+    let deprecated = schema["x-renamed-values"].as_object().into_iter().flatten();
+    let mut choices: BTreeSet<_> = current.filter_map(Value::as_str).collect();
+    choices.extend(deprecated.map(|(old, _)| old.as_str()));
+    // In the chart, an empty string means that the key is left out.
+    choices.remove("");
+    choices
+}
+
+/// Compares the schema of a configuration key with that of the chart value that sets it, and does
+/// the same for nested keys. Returns the number of values compared.
+fn compare_schemas(name: &str, config: &Value, chart: &Value) -> usize {
+    // The chart does not offer alternative spellings, such as "on" for `true`.
+    let config = config.pointer("/anyOf/0").unwrap_or(config);
+    assert_eq!(choices(chart), choices(config), "{name}: allowed values");
+    if choices(config).is_empty() {
+        assert_eq!(chart.pointer("/type/0").unwrap_or(&chart["type"]), &config["type"], "{name}");
+    }
+    // The chart may add a restriction to a key that the configuration's schema does not restrict.
+    for keyword in ["minimum", "maximum", "pattern"].into_iter().filter(|it| !config[it].is_null())
+    {
+        assert_eq!(chart[keyword], config[keyword], "{name}: {keyword}");
+    }
+    let items = config.get("items").map(|items| compare_schemas(name, items, &chart["items"]));
+    let nested =
+        config["properties"].as_object().into_iter().flatten().filter_map(|(key, config)| {
+            let chart = chart["properties"].get(camel_case(key))?;
+            Some(compare_schemas(&format!("{name}.{key}"), config, chart))
+        });
+    1 + items.unwrap_or(0) + nested.sum::<usize>()
+}
+
+#[test]
+fn chart_schema_allows_same_values_as_configuration() {
+    let [config, chart] =
+        [CONFIG_SCHEMA, SCHEMA].map(|text| serde_json::from_str::<Value>(text).unwrap());
+    let compared = compare_schemas("", &config, &chart);
+    assert!(compared > 70, "only {compared} chart values match a configuration key");
+
+    // These values are at the top level of the chart. Its templates validate `replicas`.
+    let key = |section: &str, name: &str| &config["properties"][section]["properties"][name];
+    compare_schemas("shards", key("cluster", "shards"), &chart["properties"]["shards"]);
+    for (name, value) in [("timeout", "shutdownTimeoutSeconds"), ("delay", "shutdownDelaySeconds")]
+    {
+        for limit in ["minimum", "maximum"] {
+            let text = key("shutdown", name)[format!("x-{limit}")].as_str().unwrap();
+            let seconds = humantime::parse_duration(text).unwrap().as_secs();
+            assert_eq!(chart["properties"][value][limit], seconds, "{value}: {limit}");
+        }
+    }
+}
