@@ -34,7 +34,7 @@ pub(super) async fn adjust_clock(
 ) -> Result<u64, AdminError> {
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     if !topology.has_feature(Feature::ClockJumps) {
-        return Err(AdminError::SettingUnsupported);
+        return Err(AdminError::UpgradeUnfinished);
     }
     let requests = topology.shards().map(|shard| async move {
         let request = AdminRequest::AdjustClock { shard: shard.0, action };

@@ -208,7 +208,7 @@ fn sim_clock_jump_deletes_nothing_before_all_nodes_are_upgraded() {
         world.wait_for_clock_alarms(true).await;
         assert_eq!(
             adjust_clock(&world, ClockAction::Confirm).await,
-            Err(AdminError::SettingUnsupported)
+            Err(AdminError::UpgradeUnfinished)
         );
         assert_eq!(pending_messages(&world).await.0, ["before"]);
         let shard = world.running_node(0).shards().get(ShardId(0)).unwrap();
