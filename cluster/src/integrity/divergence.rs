@@ -5,7 +5,7 @@
 //! replica discards its own data only if the peer is a leader with a valid lease, because the lease
 //! proves that a majority agrees with the peer.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -71,7 +71,7 @@ pub(crate) async fn should_accept_rpc(
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
     } else {
-        compare_with_peer(checker, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
+        compare_with_peer(checker, group.id, &group.log, peer).await
     };
     let Some(verdict) = verdict else { return false };
     match verdict {
@@ -111,28 +111,41 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
     let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
         return Some(false);
     };
-    let (leader, _) = checker.membership.leaders.leader(shard)?;
-    if !checker.membership.detector.lock().is_live(leader) {
-        return None;
+    let local = log.history();
+    let index = local.last().map_or(0, |last| last.index);
+    // Ask every voter instead of the leader in the leader table. That table ignores the real leader
+    // if this replica has seen a later term in a history that the majority has lost.
+    let topology = checker.membership.topology()?;
+    let placement = topology.placement(shard)?;
+    let peers: BTreeSet<_> =
+        placement.target.iter().chain(&placement.voters).map(|replica| replica.node).collect();
+    for peer in peers {
+        if !checker.membership.detector.lock().is_live(peer) {
+            continue;
+        }
+        let history = fetch_history(checker, group, peer, index).await;
+        if let Some(leader) = history.filter(|history| history.leased_term.is_some()) {
+            // The replica stopped before this request, so a leader that holds a lease now must have
+            // all of its applied entries, even if the leader's term is lower.
+            return Some(compare_histories(&local, log.term(), &leader) != Verdict::Contained);
+        }
     }
-    let (verdict, has_lease) = compare_with_peer(checker, group, &log, leader).await?;
-    has_lease.then_some(verdict == Verdict::Diverged)
+    None
 }
 
-/// Compares the applied entries recorded in `log` with the entries of `peer`. Also returns whether
-/// the peer holds a leader lease.
+/// Compares the applied entries recorded in `log` with the entries of `peer`.
 async fn compare_with_peer(
     checker: &IntegrityChecker,
     group: GroupId,
     log: &GroupLog,
     peer: NodeId,
-) -> Option<(Verdict, bool)> {
+) -> Option<Verdict> {
     // Read the summary of applied entries first and the Raft term second. This order guarantees
     // that no entry in the summary was committed in a term later than `term`.
     let (local, term) = (log.history(), log.term());
-    let Some(last) = local.last() else { return Some((Verdict::Contained, false)) };
+    let Some(last) = local.last() else { return Some(Verdict::Contained) };
     let peer_history = fetch_history(checker, group, peer, last.index).await?;
-    Some((compare_histories(&local, term, &peer_history), peer_history.leased_term.is_some()))
+    Some(compare_histories(&local, term, &peer_history))
 }
 
 /// Requests a summary of the log entries that a peer's replica has applied. The peer builds it with

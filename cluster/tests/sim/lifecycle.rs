@@ -80,6 +80,22 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
     });
 }
 
+/// Checks that an obsolete replica without applied entries does not block its successor.
+#[test]
+fn sim_replaced_replica_that_applied_nothing_is_deleted() {
+    simulate(0, |seed| async move {
+        let mut world = World::start(seed).await;
+        world.crash(1);
+        world.replace_node(1).await;
+        world.wipe_disk(1);
+        world.add_empty_replica(1, ShardId(0));
+        world.start_node(1).await;
+        world.wait_until_ready().await;
+        world.wait_until_replicated().await;
+        world.check_all_replicas().await;
+    });
+}
+
 /// Checks that a node can be removed while its replicas wait to be copied again from their leaders.
 /// In this test, that copying never happens.
 #[test]

@@ -28,6 +28,12 @@ fn numbers(count: usize) -> Vec<usize> {
 /// an older copy, so node 1 forgets those messages. Node 2 cannot know this, so nodes 1 and 2
 /// accept messages 30 to 41. Node 0 stays down.
 async fn start_forked_cluster(seed: u64) -> World {
+    start_forked_cluster_with(seed, 0).await
+}
+
+/// Starts a cluster like [`start_forked_cluster`]. Nodes 0 and 1 also hold `lost_elections` more
+/// elections that node 1 later forgets, which raises the Raft terms of node 0.
+async fn start_forked_cluster_with(seed: u64, lost_elections: usize) -> World {
     let mut world = World::start(seed).await;
     world.send_all(0, 0..3).await;
     sleep(Duration::from_secs(1)).await;
@@ -41,6 +47,13 @@ async fn start_forked_cluster(seed: u64) -> World {
     world.crash(1);
     let snapshot = world.snapshot_disk(1);
     world.start_node(1).await;
+    for _ in 0..lost_elections {
+        world.crash(0);
+        world.crash(1);
+        world.start_node(0).await;
+        world.start_node(1).await;
+        sleep(Duration::from_secs(10)).await;
+    }
     world.send_all(0, 3..30).await;
     if seed.is_multiple_of(3) {
         // Wait for a checkpoint, so that the messages are in the state store as well as in the Raft
@@ -178,16 +191,33 @@ fn sim_divergence_is_detected_after_log_purges_and_full_restart() {
     });
 }
 
+/// Moves the replicas of node 0 to a new node while node 0 is down. Then starts node 0, and checks
+/// that its diverged replicas are copied before they are deleted.
+async fn assert_replaced_replicas_are_quarantined(mut world: World) {
+    world.add_node().await;
+    world.start_removal(0).await;
+    eventually("all replicas have moved", secs(100), async || !world.has_replicas(0)).await;
+    rejoin_diverged_node(&mut world).await;
+    salvage_and_verify(&world).await;
+}
+
 #[test]
 fn sim_diverged_replica_that_was_replaced_meanwhile_is_quarantined() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
-            let mut world = start_forked_cluster(seed).await;
-            world.add_node().await;
-            world.start_removal(0).await;
-            eventually("all replicas have moved", secs(100), async || !world.has_replicas(0)).await;
-            rejoin_diverged_node(&mut world).await;
-            salvage_and_verify(&world).await;
+            assert_replaced_replicas_are_quarantined(start_forked_cluster(seed).await).await;
+        });
+    });
+}
+
+/// The diverged node remembers leaders of later terms than the majority has reached, so its table
+/// of shard leaders ignores the current leaders.
+#[test]
+fn sim_replaced_replica_with_later_term_than_leader_is_quarantined() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let world = start_forked_cluster_with(seed, 8).await;
+            assert_replaced_replicas_are_quarantined(world).await;
         });
     });
 }

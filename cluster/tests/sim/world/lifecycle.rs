@@ -214,6 +214,19 @@ impl World {
         }
     }
 
+    /// Gives a stopped node a replica of `shard` with incarnation 0. The replica has voted in the
+    /// first term, but has applied no entries.
+    pub(crate) fn add_empty_replica(&self, index: usize, shard: ShardId) {
+        assert!(!self.is_up(index));
+        let (term, candidate, is_committed, incarnation) = (1, node_id(index).0, false, 0);
+        let applied_history: &[()] = &[];
+        let record = (((term, candidate), is_committed), incarnation, applied_history);
+        let record = rmp_serde::to_vec(&record).unwrap().into();
+        let log = self.open_log(index);
+        log.save_vote(GroupId(u32::from(shard.0) + 1), record, Box::new(|result| result.unwrap()));
+        log.sync();
+    }
+
     /// Deletes a shard's log from a stopped node.
     pub(crate) fn delete_shard_log(&self, index: usize, shard: ShardId) {
         assert!(!self.is_up(index));
