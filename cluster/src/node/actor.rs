@@ -175,6 +175,10 @@ impl NodeState {
         &mut self,
         myself: &ActorRef<ReplicaRequest>,
     ) -> Result<(), NodeFailure> {
+        // Check this before reading the topology, because the metadata may catch up in between. A
+        // stale topology that counts as current would start empty replicas under old Raft ids.
+        let is_current =
+            self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
         let Some(topology) = self.membership.topology() else { return Ok(()) };
         if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
             // Run no replicas until the cluster has admitted this node and recorded the id of its
@@ -182,8 +186,6 @@ impl NodeState {
             // its disk and its Raft votes.
             return Ok(());
         }
-        let is_current =
-            self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
         let mut starts = Vec::new();
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
         for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
