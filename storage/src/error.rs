@@ -74,7 +74,7 @@ pub enum Error {
     OutOfOrder {
         /// Byte offset at which the next chunk must start.
         expected: u64,
-        /// Byte offset of the rejected chunk.
+        /// Byte offset of the rejected chunk, or the snapshot's length if finishing failed.
         actual: u64,
     },
     /// The data is encrypted but the key directory was empty. The likely cause is an unmounted

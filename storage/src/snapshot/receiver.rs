@@ -109,7 +109,7 @@ impl SnapshotReceiver for BlockReceiver {
 
     fn finish(mut self: Box<Self>) -> Result<SnapshotInfo, Error> {
         if self.offset != self.bytes {
-            return Err(Error::OutOfOrder { expected: self.bytes, actual: self.offset });
+            return Err(Error::OutOfOrder { expected: self.offset, actual: self.bytes });
         }
         if !self.block.is_empty() {
             self.finish_block()?;

@@ -405,7 +405,10 @@ fn received_snapshot_with_mismatched_metadata_is_rejected() {
         }
         let mut short = receive(GROUP, "at 1", info.bytes + 1).unwrap();
         short.append(0, content.clone()).unwrap();
-        assert!(matches!(short.finish(), Err(Error::OutOfOrder { .. })));
+        let Err(Error::OutOfOrder { expected, actual }) = short.finish() else {
+            panic!("finishing an incomplete transfer should fail as out of order")
+        };
+        assert_eq!((expected, actual), (info.bytes, info.bytes + 1));
         let mut long = receive(GROUP, "at 1", info.bytes - 1).unwrap();
         assert!(matches!(long.append(0, content.clone()), Err(Error::TooLarge { .. })));
         let huge = snapshots.receive(GROUP, vec![0; 1 << 20].into(), 9);
