@@ -64,6 +64,8 @@ mod rows;
 mod scrub;
 mod snapshot;
 mod state;
+#[cfg(test)]
+mod test_rng;
 
 pub use blobs::{
     BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobStore, MAX_BLOB_CHUNK_BYTES,

@@ -11,15 +11,14 @@ use std::{
 use parking_lot::Mutex;
 
 use super::*;
-use crate::Error;
+use crate::{Error, test_rng::TestRng};
 
 /// Returns a deterministic entropy source that produces different bytes on each call.
 fn entropy(seed: u64) -> KeyEntropy {
     let calls = AtomicU64::new(seed << 32);
     Box::new(move |bytes| {
-        let call = calls.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let call = (call ^ (call >> 29)).to_le_bytes();
-        bytes.iter_mut().zip(call.iter().cycle()).for_each(|(byte, value)| *byte = *value);
+        let mut rng = TestRng::new(calls.fetch_add(1, Ordering::Relaxed));
+        bytes.fill_with(|| rng.below(256) as u8);
     })
 }
 

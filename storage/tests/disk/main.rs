@@ -9,3 +9,5 @@ mod log_model;
 mod scratch;
 mod state_kill;
 mod support;
+#[path = "../../src/test_rng.rs"]
+mod test_rng;

@@ -10,7 +10,6 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    rng::TestRng,
     sim_disk::SimDisk,
     support::{
         GroupContents, block_on, config, entry, open, open_unencrypted, read_all_groups,
@@ -28,6 +27,7 @@ use crate::{
         recovery::scan::scan,
         segment::segment_path,
     },
+    test_rng::TestRng,
 };
 
 const A: GroupId = GroupId(1);

@@ -8,14 +8,13 @@ use std::{collections::BTreeMap, sync::mpsc};
 use bytes::Bytes;
 
 use super::{
-    rng::TestRng,
     sim_disk::SimDisk,
     support::{
         GroupContents, TIMEOUT, callback_channel, entry, open, read_all_groups, read_group,
         write_and_wait,
     },
 };
-use crate::{Error, GroupId, LogPosition, LogStore, log::SegmentLog};
+use crate::{Error, GroupId, LogPosition, LogStore, log::SegmentLog, test_rng::TestRng};
 
 /// Number of random seeds. Each seed runs through several power losses.
 const SEEDS: u64 = 150;

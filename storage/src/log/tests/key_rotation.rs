@@ -1,18 +1,11 @@
 //! Tests of key rotation in the log. Live entries are re-encrypted, purged entries become
 //! unreadable, and a power loss during rotation loses nothing.
 
-use std::{
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
-    rng::TestRng,
     sim_disk::SimDisk,
     support::{config, entry, open_unencrypted, read_all_groups, write_and_wait},
 };
@@ -26,19 +19,14 @@ use crate::{
         },
         recovery::scan::{ScanItem, scan},
     },
+    test_rng::{TestRng, fill_distinct},
 };
 
 const A: GroupId = GroupId(1);
 const B: GroupId = GroupId(2);
 
 fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
-    static CALLS: AtomicU64 = AtomicU64::new(1);
-    let entropy = |bytes: &mut [u8]| {
-        let call = CALLS.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let call = (call ^ (call >> 29)).to_le_bytes();
-        bytes.iter_mut().zip(call.iter().cycle()).for_each(|(byte, value)| *byte = *value);
-    };
-    Keyring::open_memory(disk, Box::new(entropy), 0).expect("opening should succeed")
+    Keyring::open_memory(disk, Box::new(fill_distinct), 0).expect("opening should succeed")
 }
 
 fn open(disk: &SimDisk, keys: &Keyring) -> SegmentLog {

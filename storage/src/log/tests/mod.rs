@@ -11,7 +11,6 @@ mod io_failure;
 #[cfg(test)]
 mod key_rotation;
 #[cfg(test)]
-mod rng;
 #[cfg(test)]
 mod segment_index;
 #[cfg(test)]

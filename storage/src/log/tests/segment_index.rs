@@ -10,7 +10,6 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    rng::TestRng,
     sim_disk::SimDisk,
     support::{
         GroupContents, TIMEOUT, block_on, build_all_indexes, config, entry, open, open_unencrypted,
@@ -27,6 +26,7 @@ use crate::{
         segment::segment_path,
         segment_index::{INDEX_SUFFIX, index_path},
     },
+    test_rng::TestRng,
 };
 
 const A: GroupId = GroupId(1);

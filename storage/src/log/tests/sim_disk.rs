@@ -13,8 +13,10 @@ use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard},
 };
 
-use super::rng::TestRng;
-use crate::log::disk::{Disk, DiskFile};
+use crate::{
+    log::disk::{Disk, DiskFile},
+    test_rng::TestRng,
+};
 
 const SECTOR_BYTES: usize = 512;
 

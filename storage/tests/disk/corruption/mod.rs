@@ -15,9 +15,8 @@ use std::{
 
 use heliograph_storage::{Error, GroupId};
 
-use self::node::{
-    GroupData, RecoveredGroup, TestNode, TestRng, read_files, recover_all, write_files,
-};
+use self::node::{GroupData, RecoveredGroup, TestNode, read_files, recover_all, write_files};
+use crate::test_rng::TestRng;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 

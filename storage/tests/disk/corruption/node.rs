@@ -4,10 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -17,7 +14,10 @@ use heliograph_storage::{
     StoreHealth, log_expectations,
 };
 
-use crate::support::{block_on, callback_channel};
+use crate::{
+    support::{block_on, callback_channel},
+    test_rng::{TestRng, fill_distinct},
+};
 
 /// The groups that the test node writes to. There are few, so that an iteration takes tens of
 /// milliseconds.
@@ -26,22 +26,6 @@ pub(crate) const GROUPS: [GroupId; 3] = [GroupId(0), GroupId(1), GroupId(5)];
 const SEGMENT_BYTES: u64 = 16 << 10;
 const KEYS: u64 = 300;
 const VALUE_BYTES: u64 = 3000;
-
-/// A seeded SplitMix64 generator, which makes each iteration reproducible.
-pub(crate) struct TestRng(u64);
-
-impl TestRng {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (mixed ^ (mixed >> 31)) % bound
-    }
-}
 
 /// A group's rows, last log index and vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,12 +79,7 @@ fn corruption_error(reason: &'static str) -> Error {
 
 /// Opens the node's keyring, which generates a new key each time.
 fn open_keys(dir: &Path) -> Result<Keyring, Error> {
-    static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
-    let fill = |bytes: &mut [u8]| {
-        let mut rng = TestRng::new(NEXT_SEED.fetch_add(1, Ordering::Relaxed));
-        bytes.fill_with(|| rng.below(256) as u8);
-    };
-    Keyring::open(&dir.join("keys"), Box::new(fill), 0)
+    Keyring::open(&dir.join("keys"), Box::new(fill_distinct), 0)
 }
 
 fn open_log(dir: &Path, state: &dyn StateStore, keys: &Keyring) -> Result<SegmentLog, Error> {

@@ -11,7 +11,8 @@ use heliograph_storage::{
     GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore, StateOpenOutcome, StateStore,
 };
 
-use super::{iteration_multiplier, node::TestRng};
+use super::iteration_multiplier;
+use crate::test_rng::TestRng;
 
 const GROUP: GroupId = GroupId(4);
 /// Each commit writes about 1 MiB to sled, so this fills three 8 MiB segments and starts a fourth.
