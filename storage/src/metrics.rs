@@ -32,10 +32,6 @@ pub const COUNTERS: &[(&str, &str)] = &[
         "State databases quarantined because they were unreadable",
     ),
     (
-        "heliograph_storage_state_reopens_total",
-        "Times the state database was reopened to shorten the next startup",
-    ),
-    (
         "heliograph_storage_state_pages_moved_total",
         "Pages of rows that compaction rewrote, so that the file that held them can be deleted",
     ),
@@ -103,11 +99,6 @@ pub(crate) fn state_corruption_found() {
 /// Counts a state database that was unreadable and was moved aside to be rebuilt.
 pub(crate) fn state_rebuilt() {
     counter!("heliograph_storage_state_rebuilds_total").increment(1);
-}
-
-/// Records that the state database was reopened to shorten the next startup.
-pub(crate) fn state_reopened() {
-    counter!("heliograph_storage_state_reopens_total").increment(1);
 }
 
 /// Records the number of value files and their total size on disk.

@@ -45,7 +45,7 @@ pub fn inspect_state(
     keys: &Keyring,
     progress: &mut dyn FnMut(u64),
 ) -> Result<StateInspection, Error> {
-    let store = SledStore::open_unverified(dir, config, keys)?;
+    let (store, _) = SledStore::open_index(dir, config, keys)?;
     let rows = check_group_rows(&store, &store.groups_digest())?;
     let mut groups = Vec::with_capacity(rows.len());
     for (group, row) in rows {

@@ -5,8 +5,11 @@
 //! the batch, it is applied again when the store opens. The journal keeps only the last batch,
 //! because sled is synced before the next batch starts.
 //!
-//! sled's own atomic batches are not used, because they block all other access and keep every
-//! changed page in memory.
+//! The journal also records what sled must contain after the batch. It is outside sled's files, so
+//! it reveals any data that sled loses.
+//!
+//! sled's own atomic batches are not used, because they block all reads until they finish. See
+//! `docs/adr/0028-index-digest.md` for the measurements.
 //!
 //! File layout, with big-endian integers:
 //!
@@ -14,10 +17,12 @@
 //!   rows (24 bytes), row count (`u64`), total row length (`u64`).
 //! - Each row: operation (`u8`, 1 = put, 0 = delete), key length (`u16`), value length (`u32`),
 //!   key, value.
-//! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer batch.
+//! - CRC-32C (`u32`) of all preceding bytes. Release 0.2.0 neither writes nor reads what follows.
+//! - Trailer: digest of the index entries (24 bytes), and CRC-32C (`u32`) of the header, the rows
+//!   and that digest. Any later bytes are left over from a longer batch.
 //!
 //! The journal needs no encryption key, because its values are already encrypted and checksummed.
-//! Earlier versions of the format had no digest. A database with such a journal is rebuilt.
+//! A database whose journal has an earlier version is rebuilt.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -58,6 +63,9 @@ pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
     /// Checksum of the metadata rows of all Raft groups, after this batch is applied.
     pub(super) groups_digest: Digest,
+    /// Checksum of all page entries in sled, after this batch is applied. `None` if the trailer is
+    /// missing or corrupt.
+    pub(super) index_digest: Option<Digest>,
     /// The sled keys that this batch changes, with their new values. The values are already
     /// encrypted and checksummed, so they can be written to sled unchanged.
     pub(super) changes: Vec<Change>,
@@ -90,13 +98,8 @@ impl Journal {
     }
 
     /// Overwrites the journal with a new batch and syncs it.
-    pub(super) fn write(
-        &mut self,
-        sequence: u64,
-        groups_digest: &Digest,
-        changes: &[Change],
-    ) -> Result<(), Error> {
-        let bytes = self.write_changes(sequence, groups_digest, changes);
+    pub(super) fn write(&mut self, entry: &JournalEntry) -> Result<(), Error> {
+        let bytes = self.write_entry(entry);
         let bytes = bytes.map_err(|error| io_error("write", &self.path, error))?;
         self.bytes = self.bytes.max(bytes);
         let retained_bytes = bytes.max(RETAINED_FILE_BYTES);
@@ -108,17 +111,12 @@ impl Journal {
         self.file.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))
     }
 
-    fn write_changes(
-        &self,
-        sequence: u64,
-        groups_digest: &Digest,
-        changes: &[Change],
-    ) -> io::Result<u64> {
+    fn write_entry(&self, entry: &JournalEntry) -> io::Result<u64> {
         let mut buffer = BytesMut::with_capacity(WRITE_BUFFER_BYTES + MAX_VALUE_BYTES);
-        put_header(sequence, groups_digest, changes, &mut buffer);
+        put_header(entry, &mut buffer);
         let mut crc = 0;
         let mut offset = 0;
-        for change in changes {
+        for change in &entry.changes {
             put_change(change, &mut buffer);
             if buffer.len() >= WRITE_BUFFER_BYTES {
                 crc = crc32c::crc32c_append(crc, &buffer);
@@ -128,7 +126,7 @@ impl Journal {
             }
         }
         crc = crc32c::crc32c_append(crc, &buffer);
-        buffer.put_u32(crc);
+        put_footer(entry, crc, &mut buffer);
         self.file.write_all_at(&buffer, offset)?;
         Ok(offset + buffer.len() as u64)
     }
@@ -144,12 +142,13 @@ pub(super) fn sort_and_dedup(mut batch: Vec<Change>) -> Vec<Change> {
     batch
 }
 
-fn put_header(sequence: u64, groups_digest: &Digest, changes: &[Change], out: &mut BytesMut) {
+fn put_header(entry: &JournalEntry, out: &mut BytesMut) {
+    let JournalEntry { sequence, groups_digest, changes, .. } = entry;
     let change_bytes =
         |(key, value): &Change| ROW_HEADER_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
     out.put_slice(&MAGIC);
     out.put_u32(VERSION);
-    out.put_u64(sequence);
+    out.put_u64(*sequence);
     groups_digest.encode(out);
     out.put_u64(changes.len() as u64);
     out.put_u64(changes.iter().map(change_bytes).sum::<usize>() as u64);
@@ -162,6 +161,25 @@ fn put_change((key, value): &Change, out: &mut BytesMut) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(key);
     out.put_slice(bytes);
+}
+
+/// Appends `crc`, which is the checksum of the header and the rows, and then the trailer.
+fn put_footer(entry: &JournalEntry, crc: u32, out: &mut BytesMut) {
+    out.put_u32(crc);
+    if let Some(digest) = &entry.index_digest {
+        let start = out.len();
+        digest.encode(out);
+        let trailer_crc = crc32c::crc32c_append(crc, &out[start..]);
+        out.put_u32(trailer_crc);
+    }
+}
+
+/// Decodes the index digest in `trailer`. The trailer's checksum continues `crc`, so a trailer that
+/// is left over from another batch is rejected.
+fn decode_trailer(trailer: &[u8], crc: u32) -> Option<Digest> {
+    let (digest, rest) = trailer.split_first_chunk()?;
+    let stored_crc = u32::from_be_bytes(*rest.first_chunk()?);
+    (crc32c::crc32c_append(crc, digest) == stored_crc).then(|| Digest::decode(digest))
 }
 
 fn read_file(path: &Path) -> io::Result<Bytes> {
@@ -184,6 +202,7 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     if crc32c::crc32c(&content[..crc_offset]) != stored_crc {
         return Ok(None);
     }
+    let index_digest = decode_trailer(&content[crc_offset + CRC_BYTES..], stored_crc);
     content.truncate(crc_offset);
     content.advance(MAGIC.len());
     let version = content.get_u32();
@@ -208,7 +227,7 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
         };
         changes.push(change);
     }
-    Ok(Some(JournalEntry { sequence, groups_digest, changes }))
+    Ok(Some(JournalEntry { sequence, groups_digest, index_digest, changes }))
 }
 
 /// Returns the offset of the journal's checksum, or `None` if the magic bytes or length are
@@ -256,12 +275,12 @@ pub(crate) fn fuzz(input: &[u8]) {
     let path = Path::new("journal");
     let Ok(Some(entry)) = decode(Bytes::from(file), path) else { return };
     let mut encoded = BytesMut::new();
-    put_header(entry.sequence, &entry.groups_digest, &entry.changes, &mut encoded);
+    put_header(&entry, &mut encoded);
     for change in &entry.changes {
         put_change(change, &mut encoded);
     }
     let crc = crc32c::crc32c(&encoded);
-    encoded.put_u32(crc);
+    put_footer(&entry, crc, &mut encoded);
     let decoded = decode(encoded.freeze(), path).expect("a re-encoded entry should decode");
     assert_eq!(decoded, Some(entry));
 }
@@ -279,6 +298,17 @@ mod tests {
         ]
     }
 
+    /// Returns an entry without a trailer, as release 0.2.0 writes it.
+    fn entry(sequence: u64, changes: Vec<Change>) -> JournalEntry {
+        JournalEntry { sequence, groups_digest: Digest::default(), index_digest: None, changes }
+    }
+
+    fn digest(value: u8) -> Digest {
+        let mut digest = Digest::default();
+        digest.add(b"g", &[value]);
+        digest
+    }
+
     #[test]
     fn open_returns_last_written_entry() {
         let dir = tempfile::tempdir().unwrap();
@@ -288,11 +318,10 @@ mod tests {
             .map(|row| (Bytes::copy_from_slice(&row.to_be_bytes()), changes()[2].1.clone()))
             .collect();
         for (sequence, changes) in [(1, changes()), (2, large_batch), (3, vec![]), (4, changes())] {
-            let mut groups_digest = Digest::default();
-            groups_digest.add(b"g", &[sequence as u8]);
-            journal.write(sequence, &groups_digest, &changes).unwrap();
-            let (_, entry) = Journal::open(dir.path()).unwrap();
-            assert_eq!(entry, Some(JournalEntry { sequence, groups_digest, changes }));
+            let (groups_digest, index_digest) = (digest(sequence as u8), Some(digest(9)));
+            let entry = JournalEntry { sequence, groups_digest, index_digest, changes };
+            journal.write(&entry).unwrap();
+            assert_eq!(Journal::open(dir.path()).unwrap().1, Some(entry));
         }
     }
 
@@ -301,7 +330,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(dir.path()).unwrap();
         let changes = changes()[..2].to_vec();
-        journal.write(7, &Digest::default(), &changes).unwrap();
+        journal.write(&entry(7, changes)).unwrap();
         let path = dir.path().join(JOURNAL_FILE);
         let intact = fs::read(&path).unwrap();
         for offset in 0..intact.len() {
@@ -317,15 +346,44 @@ mod tests {
     }
 
     #[test]
+    fn trailer_extends_previous_format_and_is_ignored_unless_intact() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut journal, _) = Journal::open(dir.path()).unwrap();
+        let path = dir.path().join(JOURNAL_FILE);
+        let plain = |sequence| entry(sequence, changes()[..2].to_vec());
+        journal.write(&plain(7)).unwrap();
+        let previous_format = fs::read(&path).unwrap();
+        journal.write(&JournalEntry { index_digest: Some(digest(1)), ..plain(7) }).unwrap();
+        let intact = fs::read(&path).unwrap();
+
+        let mut trailer = BytesMut::new();
+        digest(1).encode(&mut trailer);
+        let body = &previous_format[..previous_format.len() - CRC_BYTES];
+        let crc = crc32c::crc32c(&[body, &trailer].concat());
+        assert_eq!(intact, [&previous_format[..], &trailer, &crc.to_be_bytes()].concat());
+
+        for offset in previous_format.len()..intact.len() {
+            let mut flipped = intact.clone();
+            flipped[offset] ^= 0x10;
+            for content in [flipped, intact[..offset].to_vec()] {
+                assert_eq!(decode(content.into(), &path).unwrap(), Some(plain(7)), "{offset}");
+            }
+        }
+        // An entry of the same length leaves the old trailer in place.
+        journal.write(&plain(8)).unwrap();
+        assert_eq!(Journal::open(dir.path()).unwrap().1, Some(plain(8)));
+    }
+
+    #[test]
     fn journal_shrinks_after_oversized_batch() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(dir.path()).unwrap();
         let value = changes()[2].1.clone();
         let giant = vec![(Bytes::from_static(b"k"), value); 1100];
         let bytes = || fs::metadata(dir.path().join(JOURNAL_FILE)).unwrap().len();
-        journal.write(1, &Digest::default(), &giant).unwrap();
+        journal.write(&entry(1, giant)).unwrap();
         assert!(bytes() > RETAINED_FILE_BYTES);
-        journal.write(2, &Digest::default(), &changes()).unwrap();
+        journal.write(&entry(2, changes())).unwrap();
         assert_eq!(bytes(), RETAINED_FILE_BYTES);
         assert_eq!(Journal::open(dir.path()).unwrap().1.unwrap().sequence, 2);
     }
@@ -335,7 +393,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(dir.path()).unwrap();
         let change = (Bytes::from_static(b"k"), Some(Bytes::from_static(b"v")));
-        journal.write(5, &Digest::default(), &[change]).unwrap();
+        journal.write(&entry(5, vec![change])).unwrap();
         let content = fs::read(dir.path().join(JOURNAL_FILE)).unwrap();
         let (body, crc) = content.split_at(content.len() - CRC_BYTES);
         assert_eq!(&body[..8], b"HELIOJNL");

@@ -113,8 +113,8 @@ fn snapshot_write_fails_on_stale_rows() {
 fn database_with_stale_rows_is_rebuilt_on_open() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state");
-    // Verify all rows at startup. The modified rows have valid checksums and sled's log is
-    // complete, so only the digests over all rows can detect the changes.
+    // Verify all rows at startup. The modified rows have valid checksums and the index matches its
+    // digest, so only the digests over all rows can detect the changes.
     let config = SledConfig { verify_rows: true, ..SledConfig::default() };
     let open = || SledStore::open(&path, config.clone()).unwrap();
     for kind in 0..5 {

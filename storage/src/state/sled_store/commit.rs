@@ -3,10 +3,13 @@
 //! A commit has these steps:
 //!
 //! 1. Write the new pages and large values to value files, and sync them (see `page_writer`).
-//! 2. Write the index changes to the checkpoint journal, and sync it.
+//! 2. Write the index changes and the resulting index digest to the journal, and sync it.
 //! 3. Apply the index changes to sled, page by page.
 //! 4. Flush sled, then call `sync_data()` on its file. sled's flush only calls `sync_file_range`,
 //!    which persists neither the disk's write cache nor the file length.
+//!
+//! Compaction and re-encryption take the same steps, so the journal always describes the current
+//! index.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -16,6 +19,7 @@ use super::{
 };
 use crate::{
     Error,
+    error::io_error,
     state::{
         digest::Digest,
         disk_file::DiskFile,
@@ -32,8 +36,8 @@ use crate::{
 pub(crate) const COMMIT_STARTED_KEY: [u8; 5] = [0, 0, 0, 0, 1];
 /// The sled key that stores how many bytes of each value file are still in use.
 ///
-/// The store deletes this key before it changes pages without the checkpoint journal, and writes
-/// the key again afterward. Otherwise a crash during the change could leave wrong byte counts.
+/// Recovery deletes this key when it completes an interrupted commit. The counts are then computed
+/// again from the pages.
 const USAGE_KEY: [u8; 5] = [0, 0, 0, 0, 3];
 /// The sled key that marks a commit as finished. Each commit writes this key after all of its other
 /// changes. The value holds the commit's sequence number and the checksum of all Raft groups'
@@ -50,11 +54,8 @@ pub(crate) struct CommitState {
     pub(crate) sequence: u64,
     /// Checksum of the metadata rows of all Raft groups, as of the last commit.
     pub(crate) groups_digest: Digest,
-    /// Position of the end of sled's internal log at the last sync, as a log sequence number.
-    pub(crate) log_end: u64,
-    /// Position in sled's internal log from which sled would replay after a restart, as a log
-    /// sequence number.
-    pub(crate) replay_start: u64,
+    /// Checksum of all page entries in sled, as of the last commit.
+    pub(crate) index_digest: Digest,
     /// Progress of re-encrypting rows that use older keys.
     pub(crate) reencryption: ReencryptPass,
     pub(crate) files: ValueLogWriters,
@@ -80,73 +81,67 @@ impl SledStore {
         writer: &mut CommitState,
         changes: &[Change],
     ) -> Result<(), Error> {
-        let sequence = writer.sequence + 1;
         // Hold the encryptor until the new pages are written to sled and synced. While the
         // encryptor exists, the storage key that encrypts these pages cannot be destroyed.
         let encryptor = self.keys.encryptor();
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
         page_writer.apply_changes(changes)?;
         let pages = page_writer.finish()?;
-        let mut groups_digest = writer.groups_digest;
+        let mut entry = self.next_entry(writer, pages)?;
         for (key, row) in changes.iter().filter(|(key, _)| GroupMetaRow::group(key).is_some()) {
-            groups_digest.update(key, self.get(key)?.as_ref(), row.as_ref());
+            entry.groups_digest.update(key, self.get(key)?.as_ref(), row.as_ref());
         }
-        writer.journal.write(sequence, &groups_digest, &pages)?;
-        self.apply_to_index(writer, sequence, &groups_digest, &pages)?;
-        writer.groups_digest = groups_digest;
-        self.sync_commit(writer, sequence)
+        self.commit_entry(writer, &entry)
     }
 
-    /// Writes the changed pages of one commit to sled.
+    /// Commits pages that contain the same rows as the pages that they replace.
+    pub(crate) fn commit_pages(
+        &self,
+        writer: &mut CommitState,
+        pages: Vec<Change>,
+    ) -> Result<(), Error> {
+        let entry = self.next_entry(writer, pages)?;
+        self.commit_entry(writer, &entry)
+    }
+
+    /// Returns the journal entry for a commit that applies `pages` to the index.
+    fn next_entry(&self, writer: &CommitState, pages: Vec<Change>) -> Result<JournalEntry, Error> {
+        let index_digest = self.with_index(|db| db.digest_after(writer.index_digest, &pages))?;
+        Ok(JournalEntry {
+            sequence: writer.sequence + 1,
+            groups_digest: writer.groups_digest,
+            index_digest: Some(index_digest),
+            changes: pages,
+        })
+    }
+
+    fn commit_entry(&self, writer: &mut CommitState, entry: &JournalEntry) -> Result<(), Error> {
+        writer.journal.write(entry)?;
+        self.apply_to_index(writer, entry)
+    }
+
+    /// Writes the changed pages of one commit to sled, and syncs sled.
     ///
     /// Writes a start marker before the pages and a finish marker after them. A crash loses only
     /// sled's most recent writes. If recovery finds a start marker without a finish marker, the
     /// commit was therefore only partly applied.
-    fn apply_to_index(
-        &self,
-        writer: &CommitState,
-        sequence: u64,
-        groups_digest: &Digest,
-        pages: &[Change],
-    ) -> Result<(), Error> {
-        self.put_system(&COMMIT_STARTED_KEY, &sequence.to_be_bytes())?;
-        self.put_pages(pages)?;
-        self.put_usage(writer)?;
-        let mut marker = BytesMut::from(&sequence.to_be_bytes()[..]);
-        groups_digest.encode(&mut marker);
-        self.put_system(&COMMIT_FINISHED_KEY, &marker)
-    }
-
-    fn put_pages(&self, pages: &[Change]) -> Result<(), Error> {
+    fn apply_to_index(&self, writer: &mut CommitState, entry: &JournalEntry) -> Result<(), Error> {
+        self.put_system(&COMMIT_STARTED_KEY, &entry.sequence.to_be_bytes())?;
         self.with_index(|db| {
-            pages.iter().try_for_each(|(key, page)| db.set_page(key, page.as_deref()))
-        })
-    }
-
-    /// Writes pages to sled without writing the checkpoint journal first. A crash may then persist
-    /// only some of the pages. This is safe only if each new page contains the same rows as the
-    /// page that it replaces.
-    ///
-    /// The store also saves how many bytes of each value file are in use, and such a crash would
-    /// make these counts wrong. This function therefore deletes the counts first and writes them
-    /// again at the end.
-    pub(crate) fn put_pages_unjournaled(
-        &self,
-        writer: &CommitState,
-        pages: &[Change],
-    ) -> Result<(), Error> {
-        self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
-        self.put_pages(pages)?;
-        self.put_usage(writer)
-    }
-
-    /// Saves in sled how many bytes of each value file are still in use. Does nothing if these
-    /// counts are unknown.
-    fn put_usage(&self, writer: &CommitState) -> Result<(), Error> {
-        match &writer.files.usage {
-            Some(usage) => self.put_system(&USAGE_KEY, &usage.encode()),
-            None => Ok(()),
+            entry.changes.iter().try_for_each(|(key, page)| db.set_page(key, page.as_deref()))
+        })?;
+        if let Some(usage) = &writer.files.usage {
+            self.put_system(&USAGE_KEY, &usage.encode())?;
         }
+        let mut marker = BytesMut::from(&entry.sequence.to_be_bytes()[..]);
+        entry.groups_digest.encode(&mut marker);
+        self.put_system(&COMMIT_FINISHED_KEY, &marker)?;
+        self.with_index(|db| db.flush())?;
+        writer.database.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))?;
+        (writer.sequence, writer.groups_digest) = (entry.sequence, entry.groups_digest);
+        // Only recovery applies an entry without a digest, and startup then computes the digest.
+        writer.index_digest = entry.index_digest.unwrap_or_default();
+        Ok(())
     }
 
     /// Loads from sled how many bytes of each value file are still in use. Returns `None` if these
@@ -177,15 +172,11 @@ impl SledStore {
         self.with_index(|db| db.set_system(key, Some(&encode_system_value(key, value))))
     }
 
-    fn sync_commit(&self, writer: &mut CommitState, sequence: u64) -> Result<(), Error> {
-        self.sync_database(writer, sequence)?;
-        writer.sequence = sequence;
-        Ok(())
-    }
-
     /// Recovers the store at startup. If a crash interrupted the last commit, applies its batch
     /// again from the checkpoint journal. Also checks that sled contains all committed batches.
-    pub(crate) fn recover(&self, entry: Option<JournalEntry>) -> Result<(), Error> {
+    ///
+    /// Returns the digest that the index must now have, or `None` if the journal lacks it.
+    pub(crate) fn recover(&self, entry: Option<JournalEntry>) -> Result<Option<Digest>, Error> {
         let started_sequence = self.started_sequence()?;
         let (finished_sequence, groups_digest) = self.finished_commit()?;
         let mut writer = self.writer.lock();
@@ -196,9 +187,8 @@ impl SledStore {
                 // Delete the saved counts of how many bytes of each value file are in use. The
                 // crash may have interrupted the batch halfway, so these counts may be wrong.
                 self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
-                self.apply_to_index(writer, entry.sequence, &entry.groups_digest, &entry.changes)?;
-                writer.groups_digest = entry.groups_digest;
-                self.sync_commit(writer, entry.sequence)
+                self.apply_to_index(writer, &entry)?;
+                Ok(entry.index_digest)
             }
             Some(entry) if entry.sequence > finished_sequence => Err(self
                 .corruption_error("the state database has lost rows that were already committed")),
@@ -206,9 +196,10 @@ impl SledStore {
                 "a commit is only partly applied and cannot be completed, because it is missing \
                  from the checkpoint journal",
             )),
-            _ => {
+            entry => {
                 writer.files.usage = self.load_usage()?;
-                Ok(())
+                let entry = entry.filter(|entry| entry.sequence == finished_sequence);
+                Ok(entry.and_then(|entry| entry.index_digest))
             }
         }
     }
@@ -236,5 +227,35 @@ impl SledStore {
         let mut groups_digest = [0; Digest::BYTES];
         row.copy_to_slice(&mut groups_digest);
         Ok((sequence, Digest::decode(&groups_digest)))
+    }
+}
+
+#[cfg(test)]
+impl SledStore {
+    /// Writes the pages and large values for `changes` to their files. Returns the updates that
+    /// sled needs in order to point to the new pages, but does not commit these updates.
+    pub(crate) fn build_pages(&self, changes: &[Change]) -> Vec<Change> {
+        let mut writer = self.writer.lock();
+        let encryptor = self.keys.encryptor();
+        let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
+        page_writer.apply_changes(changes).unwrap();
+        page_writer.finish().unwrap()
+    }
+
+    /// Runs a commit of `changes` up to and including the journal write, and returns its entry.
+    pub(crate) fn write_journal_only(&self, changes: &[Change]) -> JournalEntry {
+        let pages = self.build_pages(changes);
+        let mut writer = self.writer.lock();
+        let entry = self.next_entry(&writer, pages).unwrap();
+        writer.journal.write(&entry).unwrap();
+        entry
+    }
+
+    /// Changes a row without updating the checksums over all rows. Tests use this to simulate an
+    /// outdated page on disk.
+    pub(crate) fn overwrite(&self, key: &[u8], value: Option<&[u8]>) {
+        let value = value.map(Bytes::copy_from_slice);
+        let pages = self.build_pages(&[(Bytes::copy_from_slice(key), value)]);
+        self.commit_pages(&mut self.writer.lock(), pages).unwrap();
     }
 }

@@ -29,16 +29,8 @@ pub struct SledConfig {
     /// With 1 KiB rows and random reads, the total is about 150 MB for any setting from 8 to 24
     /// MiB.
     pub cache_bytes: u64,
-    /// Limit in bytes on the part of sled's internal log that must be replayed at startup. `None`
-    /// means 256 MiB or 25% of the database file's size, whichever is larger.
-    ///
-    /// When the log reaches this limit, the store closes and reopens sled. The next startup then
-    /// replays only what was written after the reopen. The reopen takes about as long as a replay,
-    /// and blocks all reads of rows.
-    #[serde(rename = "replay-bytes-max")]
-    pub max_replay_bytes: Option<u64>,
-    /// Whether to verify all rows against their digests at every startup, even if sled's log is
-    /// complete.
+    /// Whether to verify all rows against their digests at every startup, even if the index matches
+    /// its digest.
     pub verify_rows: bool,
     /// Interval at which sled's background thread runs. The thread compacts the mostly unused parts
     /// of the database file and syncs the file.
@@ -53,7 +45,6 @@ impl Default for SledConfig {
     fn default() -> Self {
         Self {
             cache_bytes: DEFAULT_CACHE_BYTES,
-            max_replay_bytes: None,
             verify_rows: false,
             flush_interval: DEFAULT_FLUSH_INTERVAL,
         }

@@ -12,7 +12,10 @@ use std::{
 };
 
 use super::{config::SledConfig, open::catch_sled_panic};
-use crate::Error;
+use crate::{
+    Error,
+    state::{digest::Digest, journal::Change},
+};
 
 /// Size in bytes of one segment of sled's database file.
 ///
@@ -97,6 +100,34 @@ impl PageIndex {
             None => self.pages.remove(key),
         }
         .map(drop)
+    }
+
+    /// Reads all page entries and returns their digest. Does not read the value files.
+    pub(crate) fn digest(&self) -> sled::Result<Digest> {
+        let mut digest = Digest::default();
+        for entry in &self.pages {
+            let (key, stored) = entry?;
+            digest.add(&key, &stored);
+        }
+        Ok(digest)
+    }
+
+    /// Returns the digest that the page entries will have after `changes`, given their current
+    /// `digest`. Each key may occur only once in `changes`.
+    pub(crate) fn digest_after(
+        &self,
+        mut digest: Digest,
+        changes: &[Change],
+    ) -> sled::Result<Digest> {
+        for (key, stored) in changes {
+            if let Some(old) = self.pages.get(key)? {
+                digest.remove(key, &old);
+            }
+            if let Some(stored) = stored {
+                digest.add(key, stored);
+            }
+        }
+        Ok(digest)
     }
 
     /// Returns `true` if sled holds neither pages of rows nor any of the store's own metadata.

@@ -1,5 +1,5 @@
-//! Helpers for opening a sled database: the format version check, error classification, lock
-//! checks, quarantine and syncing.
+//! Helpers for opening a sled database: error classification, lock checks, marker files,
+//! quarantine and syncing.
 
 use std::{
     fs::{self, File},
@@ -11,7 +11,6 @@ use std::{
 
 use rustix::io::Errno;
 
-use super::SledStore;
 use crate::{Error, error::io_error, file_lock::lock};
 
 /// Name of sled's main database file.
@@ -21,51 +20,13 @@ pub(crate) const DATABASE_FILE: &str = "db";
 /// and log.
 const MAX_QUARANTINED: u32 = 2;
 
-/// System key that stores the format version.
-pub(crate) const VERSION_KEY: [u8; 4] = [0; 4];
+/// An empty file that makes the next startup verify all rows. A store creates it when it fails,
+/// because the index digest does not reveal corruption in the value files.
+pub(crate) const VERIFY_MARKER_FILE: &str = "verify-rows";
 
-/// Format version of a store that may contain encrypted pages and values.
-pub(crate) const VERSION: u32 = 10;
-/// Format version of a store without encryption.
-pub(crate) const VERSION_UNENCRYPTED: u32 = 9;
-/// Format versions that older releases used for encrypted databases. Those releases did not yet
-/// group rows into pages.
-const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
-
-impl SledStore {
-    /// Checks the database's format version, or writes it if the database is new.
-    pub(crate) fn check_version(&self) -> Result<(), Error> {
-        let has_keys = self.keys.status().is_some();
-        let current_version = if has_keys { VERSION } else { VERSION_UNENCRYPTED };
-        let Some(row) = self.get_system(&VERSION_KEY)? else {
-            if self.with_index(|db| Ok(!db.is_empty()))? {
-                return Err(self.corruption_error("the database has data but no format version"));
-            }
-            return self.put_system(&VERSION_KEY, &current_version.to_be_bytes());
-        };
-        let version = <[u8; 4]>::try_from(&row[..]).map(u32::from_be_bytes);
-        let version = version
-            .map_err(|_| self.corruption_error("the format version has an invalid length"))?;
-        let is_encrypted = version == VERSION || LEGACY_ENCRYPTED_VERSIONS.contains(&version);
-        match version {
-            _ if is_encrypted && self.keys.is_new() => {
-                Err(Error::KeysMissing { path: self.dir.clone() })
-            }
-            VERSION => Ok(()),
-            VERSION_UNENCRYPTED if !has_keys => Ok(()),
-            // The database was written without encryption, but encryption is now enabled. Store the
-            // format version of encrypted databases, because the data written from now on cannot be
-            // read without the storage keys.
-            VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
-            // Report a database in an older format as corrupt instead of migrating it. The node
-            // then rebuilds the database from the snapshots and the Raft log.
-            version if version < VERSION => Err(self.corruption_error(
-                "the state database has an old format version that is no longer supported",
-            )),
-            version => Err(Error::UnsupportedVersion { path: self.path.clone(), version }),
-        }
-    }
-}
+/// A file that release 0.2.0 creates whenever it opens the database. That release changes the index
+/// without updating the index digest, so the digest is ignored while this file exists.
+pub(crate) const PREVIOUS_RELEASE_FILE: &str = "segments.record";
 
 /// Runs a sled call and converts a panic into an error.
 pub(crate) fn catch_sled_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {
@@ -116,6 +77,31 @@ pub(crate) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
         Err(error) => return Err(io_error("open", &path, error)),
     };
     lock(&file).map_err(|error| io_error("lock", &path, error.into()))
+}
+
+/// Returns `true` if `dir` contains the file `name`.
+pub(crate) fn has_file(dir: &Path, name: &str) -> Result<bool, Error> {
+    let path = dir.join(name);
+    path.try_exists().map_err(|error| io_error("open", &path, error))
+}
+
+/// Durably creates [`VERIFY_MARKER_FILE`].
+pub(crate) fn request_verification(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(VERIFY_MARKER_FILE))?;
+    File::open(dir)?.sync_all()
+}
+
+/// Removes the files that make a startup verify all rows. The removal is not synced, because a file
+/// that reappears only causes another verification.
+pub(crate) fn clear_verification_requests(dir: &Path) -> Result<(), Error> {
+    for path in [VERIFY_MARKER_FILE, PREVIOUS_RELEASE_FILE].map(|name| dir.join(name)) {
+        if let Err(error) = fs::remove_file(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(io_error("remove", &path, error));
+        }
+    }
+    Ok(())
 }
 
 /// Renames the unreadable database directory `dir` with the suffix `.damaged-1` or `.damaged-2`,

@@ -214,8 +214,7 @@ impl<'a> PageWriter<'a> {
         Ok(stats)
     }
 
-    /// Rewrites a page of rows without splitting it. The update then changes a single key in sled,
-    /// so it does not depend on any other write.
+    /// Rewrites a page of rows without splitting it.
     pub(crate) fn rewrite(
         &mut self,
         existing: &LoadedPage,

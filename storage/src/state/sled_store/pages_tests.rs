@@ -6,7 +6,10 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::state::keys::{StoreKeyRange, successor};
+use crate::state::{
+    journal::Change,
+    keys::{StoreKeyRange, successor},
+};
 
 const KEY_COUNT: u32 = 3_000;
 

@@ -12,15 +12,17 @@ use std::{
 };
 
 use super::*;
-use crate::state::{
-    disk_file::DiskFile,
-    journal::{Change, JOURNAL_FILE},
-    sled_store::manifest::MANIFEST_FILE,
-    value_log::CreateFileFn,
+use crate::{
+    state::{
+        disk_file::DiskFile,
+        journal::{Change, JOURNAL_FILE},
+        value_log::CreateFileFn,
+    },
+    test_rng::TestRng,
 };
 
 /// Files that every commit syncs, in addition to the value files.
-const SYNCED_FILES: [&str; 3] = [DATABASE_FILE, JOURNAL_FILE, MANIFEST_FILE];
+const SYNCED_FILES: [&str; 2] = [DATABASE_FILE, JOURNAL_FILE];
 
 const PAGE_BYTES: usize = 4096;
 const KEY_COUNT: u64 = 400;
@@ -29,20 +31,6 @@ const VALUE_FILE_BYTES: u64 = 200_000;
 const COMMITS: u64 = 40;
 /// Upper bound on the syncs in one commit, including value files that it fills or compacts.
 const MAX_SYNCS_PER_COMMIT: u64 = 20;
-
-/// A small seeded random number generator for reproducible tests.
-#[derive(Clone)]
-struct TestRng(u64);
-
-impl TestRng {
-    fn next_below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-}
 
 /// The amount of unsynced data that survives a simulated power loss.
 #[derive(Clone, Copy, Debug)]
@@ -100,19 +88,19 @@ impl PowerLossSim {
             UnsyncedData::AllPages if is_unlinked => return None,
             UnsyncedData::Lost => return Some(disk),
             UnsyncedData::SomePages if is_unlinked => {
-                return (self.rng.next_below(2) == 0).then_some(disk);
+                return (self.rng.below(2) == 0).then_some(disk);
             }
             UnsyncedData::AllPages => return Some(self.read(name)),
             UnsyncedData::SomePages => {}
         }
         let current = self.read(name);
-        if current.len() > disk.len() && self.rng.next_below(2) == 0 {
+        if current.len() > disk.len() && self.rng.below(2) == 0 {
             disk.resize(current.len(), 0);
         }
         for (page, content) in current.chunks(PAGE_BYTES).enumerate() {
             let start = page * PAGE_BYTES;
             let end = disk.len().min(start + content.len());
-            if start < end && self.rng.next_below(2) == 0 {
+            if start < end && self.rng.below(2) == 0 {
                 disk[start..end].copy_from_slice(&content[..end - start]);
             }
         }
@@ -179,11 +167,11 @@ type RowMap = BTreeMap<Bytes, Bytes>;
 
 fn batch(rng: &mut TestRng, commit: u64) -> Vec<Change> {
     let change = |rng: &mut TestRng| {
-        let key = Bytes::from(format!("key {:04}", rng.next_below(KEY_COUNT)));
-        let value = vec![commit as u8; rng.next_below(5000) as usize];
-        (key, (rng.next_below(4) != 0).then(|| value.into()))
+        let key = Bytes::from(format!("key {:04}", rng.below(KEY_COUNT)));
+        let value = vec![commit as u8; rng.below(5000) as usize];
+        (key, (rng.below(4) != 0).then(|| value.into()))
     };
-    let rows = 1 + rng.next_below(300);
+    let rows = 1 + rng.below(300);
     (0..rows).map(|_| change(rng)).collect()
 }
 
@@ -205,7 +193,7 @@ fn run_until_power_loss(
 ) -> (tempfile::TempDir, [RowMap; 2]) {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
-    let mut rng = TestRng(seed);
+    let mut rng = TestRng::new(seed);
     // Set a very long flush interval, so that sled's background thread does not change the files
     // while the test copies them.
     let config = SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
@@ -214,7 +202,7 @@ fn run_until_power_loss(
     let sim = Arc::new(StdMutex::new(PowerLossSim {
         dir: state.clone(),
         synced: SYNCED_FILES.map(|name| (name.to_owned(), read(name))).into(),
-        syncs_left: MAX_SYNCS_PER_COMMIT + rng.next_below(4 * COMMITS),
+        syncs_left: MAX_SYNCS_PER_COMMIT + rng.below(4 * COMMITS),
         unsynced,
         rng: rng.clone(),
         crash_image: None,
@@ -231,9 +219,6 @@ fn run_until_power_loss(
     }
     let journal = std::mem::replace(&mut writer.journal.file, Box::new(NullFile));
     writer.journal.file = Box::new(simulate(journal, JOURNAL_FILE));
-    let record = &mut store.manifest.get_mut().file;
-    let inner = std::mem::replace(record, Box::new(NullFile));
-    *record = Box::new(simulate(inner, MANIFEST_FILE));
     let database = std::mem::replace(&mut writer.database, Box::new(NullFile));
     if explicit_sync == ExplicitSync::Enabled {
         writer.database = Box::new(simulate(database, DATABASE_FILE));

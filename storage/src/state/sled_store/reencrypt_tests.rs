@@ -1,23 +1,16 @@
 //! Tests that rows are encrypted on disk and are re-encrypted after key rotation.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use super::*;
 use crate::{
     MemoryKeyDisk, RetirementProgress,
-    state::{digest::Digest, journal::Change, value_codec::encryption_key_id},
+    state::{journal::Change, value_codec::encryption_key_id},
+    test_rng::fill_distinct,
 };
 
 const SECRET: &str = "confidential message body";
 
 fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
-    static CALLS: AtomicU64 = AtomicU64::new(1);
-    let entropy = |bytes: &mut [u8]| {
-        let call = CALLS.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let call = (call ^ (call >> 29)).to_le_bytes();
-        bytes.iter_mut().zip(call.iter().cycle()).for_each(|(byte, value)| *byte = *value);
-    };
-    Keyring::open_memory(disk, Box::new(entropy), 0).unwrap()
+    Keyring::open_memory(disk, Box::new(fill_distinct), 0).unwrap()
 }
 
 fn open(dir: &Path, keys: &Keyring) -> Arc<SledStore> {
@@ -77,6 +70,7 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
     drop(store);
     let keys = open_keyring(&key_disk);
     let store = open(dir.path(), &keys);
+    assert!(!store.did_full_verification(), "re-encryption should update the index digest");
     assert_eq!(all_rows(&store), to_rows(rows(0..1_502)));
     let first = key_disk.files().into_keys().next().unwrap();
     drop(store);
@@ -135,8 +129,7 @@ fn interrupted_encrypted_commit_is_replayed_on_open() {
     let keys = open_keyring(&key_disk);
     let store = open(dir.path(), &keys);
     store.commit(rows(0..2)).unwrap();
-    let pages = store.build_pages(&rows(1..5));
-    store.writer.lock().journal.write(2, &Digest::default(), &pages).unwrap();
+    store.write_journal_only(&rows(1..5));
     drop(store);
     assert!(!contains_plaintext(dir.path()));
     let keys = open_keyring(&key_disk);

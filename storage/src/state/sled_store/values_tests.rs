@@ -9,14 +9,10 @@ use super::*;
 use crate::{
     GroupId, RowsRead, RowsWrite,
     state::{
-        digest::Digest,
         group_state::GroupState,
         journal::Change,
         page::{MAX_INLINE_BYTES, PageValue},
-        sled_store::{
-            commit::COMMIT_STARTED_KEY,
-            open::{VERSION_KEY, VERSION_UNENCRYPTED},
-        },
+        sled_store::commit::COMMIT_STARTED_KEY,
     },
 };
 
@@ -242,9 +238,8 @@ fn interrupt_commit() -> TempDir {
         put("c", 2, LARGE_VALUE_BYTES),
         delete("d"),
     ];
-    let pages = store.build_pages(&batch);
-    store.writer.lock().journal.write(2, &Digest::default(), &pages).unwrap();
-    store.put_system(&COMMIT_STARTED_KEY, &2_u64.to_be_bytes()).unwrap();
+    let entry = store.write_journal_only(&batch);
+    store.put_system(&COMMIT_STARTED_KEY, &entry.sequence.to_be_bytes()).unwrap();
     dir
 }
 
