@@ -12,7 +12,7 @@ use crate::{
     http::routes::{DuplicateRegistration, PortRoutes, Routes},
     listener::quic::{QuicConnection, QuicHandler},
     listener::tls::ALPN_HTTP1,
-    response::build::bytes_response,
+    response::build::{JSON_CONTENT_TYPE, bytes_response},
 };
 
 /// One of a node's HTTP ports.
@@ -212,7 +212,7 @@ impl ServerBuilder<'_> {
         let client = std::mem::take(&mut self.registrations.client_routes.document).render_client();
         let admin = std::mem::take(&mut self.registrations.admin_routes.document).render_admin();
         let serve = async |State(document): State<Bytes>| {
-            bytes_response(StatusCode::OK, "application/json", document)
+            bytes_response(StatusCode::OK, JSON_CONTENT_TYPE, document)
         };
         self.routes(Port::Client).page("/openapi.json", "openapi", &client, serve);
         self.routes(Port::Admin).page("/openapi.json", "openapi", &admin, serve);

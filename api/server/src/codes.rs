@@ -50,10 +50,16 @@ crate::codes! {
     LINKS_FULL = 409 "too_many_links", "One of the devices has too many linked devices", "Remove a link that is no longer needed.";
     /// The request requires a body but has none.
     LENGTH_REQUIRED = 411 "length_required", "The request has no body", "Send a body with Content-Length or chunked coding.";
+    /// A condition in `If-Match` or `If-None-Match` is false or not supported.
+    PRECONDITION_FAILED = 412 "precondition_failed", "The precondition failed", "Send the request without If-Match and If-None-Match.";
     /// The request body exceeds the size limit and was not read.
     BODY_TOO_LARGE = 413 "body_too_large", "The body is too large", "Send a smaller body. The status endpoint lists the size limits.";
     /// The `Content-Type` of the request body is not JSON.
     UNSUPPORTED_MEDIA_TYPE = 415 "unsupported_media_type", "The body must be application/json", "Send `Content-Type: application/json`.";
+    /// The request body is compressed.
+    UNSUPPORTED_ENCODING = 415 "unsupported_encoding", "The content encoding is not supported", "Send the body uncompressed and without Content-Encoding.";
+    /// The `Expect` header has a value other than `100-continue`.
+    EXPECTATION_FAILED = 417 "expectation_failed", "The expectation is not supported", "Send `Expect: 100-continue` or no Expect header.";
     /// A WebSocket path was requested without a WebSocket upgrade.
     UPGRADE_REQUIRED = 426 "upgrade_required", "This path requires a WebSocket connection", "Connect with a WebSocket client, version 13.";
     /// The client exceeded its rate limit.
@@ -67,6 +73,8 @@ crate::codes! {
     HEAD_TOO_LARGE = 431 "headers_too_large", "The header fields are too large", "Send fewer or shorter header fields.";
     /// The request failed because of a bug in the server.
     INTERNAL = 500 "internal", "Internal server error", "Retry with the same message_id. Contact the operator if the error persists.";
+    /// The request uses a transfer coding other than `chunked`.
+    NOT_IMPLEMENTED = 501 "not_implemented", "The transfer coding is not supported", "Send the body with Content-Length or with `Transfer-Encoding: chunked`.";
     /// The node is overloaded. The request had no effect.
     OVERLOADED = 503 "overloaded", "The node is overloaded", "The request had no effect. Retry after the time given in Retry-After.";
     /// No quorum responded in time. The outcome of the request is unknown.

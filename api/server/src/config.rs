@@ -136,8 +136,12 @@ pub struct ListenerLimits {
     pub max_body_bytes: usize,
     /// Timeout for the TLS handshake.
     pub tls_timeout: Duration,
-    /// Timeout for reading the request head. Also the idle timeout between requests.
+    /// Timeout for reading a request head, from the start of the connection or from the first byte
+    /// of a later request.
     pub head_timeout: Duration,
+    /// Maximum idle time between two requests. When a connection limit is almost reached, idle
+    /// connections are closed earlier.
+    pub keep_alive_timeout: Duration,
     /// Memory budget for all clients together, in bytes. It covers incomplete requests, messages in
     /// flight and unsent responses. Requests over the budget get a 503 response.
     pub max_memory_bytes: usize,
@@ -170,6 +174,9 @@ impl Default for ListenerLimits {
             max_memory_bytes: 256 * 1024 * 1024,
             tls_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(15),
+            // The client or proxy must close an idle connection first, or its next request can race
+            // with the close. Google Cloud's load balancer has the longest common timeout, 600 s.
+            keep_alive_timeout: Duration::from_secs(620),
             // 30 s lets a client finish its upload after a short network outage. The timeout also
             // grows with each KiB received, so that slow clients can finish.
             body_timeout: Duration::from_secs(30),

@@ -117,7 +117,9 @@ pub use metrics::MetricSet;
 pub use problem_code::ProblemCode;
 #[doc(hidden)]
 pub use problem_code::ProblemCodeInfo;
-pub use response::build::{HttpResponse, bytes_response, json_response, sse_response};
+pub use response::build::{
+    HttpResponse, JSON_CONTENT_TYPE, bytes_response, json_response, sse_response,
+};
 pub use response::{
     body::{BodyError, stream_response},
     problem::{FieldError, Problem},

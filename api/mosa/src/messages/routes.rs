@@ -214,7 +214,7 @@ pub(crate) async fn receive_messages(
     }
     let body =
         write_messages(&messages, cursor, &device, &service.public_urls.get(client.origin()));
-    Ok(bytes_response(StatusCode::OK, "application/json", body))
+    Ok(bytes_response(StatusCode::OK, heliograph_server::JSON_CONTENT_TYPE, body))
 }
 
 /// Acknowledge received messages, so that the gateway deletes them.

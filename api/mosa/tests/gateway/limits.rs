@@ -124,6 +124,7 @@ async fn malformed_http_is_rejected() {
 async fn idle_connection_and_slow_headers_time_out() {
     let mut config = test_config();
     config.port.limits.head_timeout = Duration::from_millis(200);
+    config.port.limits.keep_alive_timeout = Duration::from_millis(400);
     let server = TestServer::start_with(config);
     with_timeout(async {
         let mut silent = TcpStream::connect(server.address).await.unwrap();
@@ -134,8 +135,6 @@ async fn idle_connection_and_slow_headers_time_out() {
         assert_eq!((response.status, response.problem_code().as_str()), (408, "request_timeout"));
         let mut rest = Vec::new();
         slow.read_to_end(&mut rest).await.unwrap();
-        // The timeout for reading request headers also closes a connection that is idle between two
-        // requests.
         let mut idle = TcpStream::connect(server.address).await.unwrap();
         idle.write_all(&get("/livez").to_bytes()).await.unwrap();
         assert_eq!(read_response(&mut idle).await.unwrap().status, 200);

@@ -21,9 +21,9 @@ use crate::{
     },
 };
 
-/// Minimum time that a long poll waits before the server may end it to make room for other
-/// connections. The client reconnects immediately, so ending the long poll earlier would cost more
-/// than it saves.
+/// Minimum time that a long poll or an idle connection waits before the server may end it to make
+/// room for other connections. The client of a long poll reconnects immediately, so ending it
+/// earlier would cost more than it saves.
 const MIN_WAIT_BEFORE_EVICTION: Duration = Duration::from_secs(10);
 /// Minimum interval between repeats of the same warning.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -179,9 +179,9 @@ impl ListenerState {
         }
     }
 
-    /// Waits until the calling long poll should end early to make room for other connections. When
-    /// a connection limit is almost reached, the server first ends the oldest long polls. It
-    /// rejects new connections only after that.
+    /// Waits until the calling long poll or idle connection should end to make room for other
+    /// connections. When a connection limit is almost reached, the server first ends the oldest of
+    /// these. It rejects new connections only after that.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
         let client_nearly_full = client_addr

@@ -1,5 +1,6 @@
 //! State that belongs to a client connection: its admission, origin, stream and draining.
 
+pub(crate) mod activity;
 pub(crate) mod admission;
 pub(crate) mod drain;
 pub(crate) mod forwarded;

@@ -12,7 +12,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     ClientAddr, MemoryBudget, MemoryReservation, Origin, Problem, Throttle, codes,
-    connection::{admission::ListenerState, forwarded},
+    connection::{
+        activity::{Activity, HALF_CLOSE_WAIT},
+        admission::ListenerState,
+        forwarded,
+    },
 };
 
 /// The direct peer of a connection.
@@ -31,6 +35,7 @@ pub struct ClientContext(Arc<State>);
 struct State {
     listener: Arc<ListenerState>,
     peer: PeerInfo,
+    activity: Arc<Activity>,
     /// The IP address whose limits apply, and whether the forwarding headers contradict each other.
     rate_limit_ip: (IpAddr, bool),
     origin: Origin,
@@ -39,7 +44,12 @@ struct State {
 }
 
 impl ClientContext {
-    pub(crate) fn new(listener: &Arc<ListenerState>, peer: PeerInfo, headers: &HeaderMap) -> Self {
+    pub(crate) fn new(
+        listener: &Arc<ListenerState>,
+        peer: PeerInfo,
+        activity: Arc<Activity>,
+        headers: &HeaderMap,
+    ) -> Self {
         let proxies = &listener.trusted_proxies;
         Self(Arc::new(State {
             rate_limit_ip: forwarded::rate_limit_ip(headers, peer.address, proxies),
@@ -51,6 +61,7 @@ impl ClientContext {
             ),
             listener: Arc::clone(listener),
             peer,
+            activity,
             response_headers: Mutex::default(),
             throttle: OnceLock::new(),
         }))
@@ -90,10 +101,17 @@ impl ClientContext {
         self.0.listener.record_rejection(self.0.rate_limit_ip.0);
     }
 
-    /// Waits until a connection limit is almost reached and this connection should make room for
-    /// another client. A long poll should then respond and close the connection.
+    /// Waits until a long poll should respond early and close the connection. This happens when a
+    /// connection limit is almost reached, or when the client has closed its side.
     pub async fn eviction_requested(&self) {
-        self.0.listener.eviction_requested(Some(self.addr())).await;
+        let half_closed = async {
+            self.0.activity.input_closed.cancelled().await;
+            tokio::time::sleep(HALF_CLOSE_WAIT).await;
+        };
+        tokio::select! {
+            () = self.0.listener.eviction_requested(Some(self.addr())) => {}
+            () = half_closed => {}
+        }
     }
 
     /// Returns the connection's memory budget.

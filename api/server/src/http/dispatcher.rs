@@ -23,6 +23,7 @@ use crate::{
     http::{
         client::ClientContext,
         routes::{AuditEvent, AuditSink, PortRoutes, Resource},
+        standard_headers::{self, Preconditions},
         upgrade::{self, PendingUpgrade, UpgradeRequest},
     },
     limits::connections::ConnectionPermit,
@@ -178,6 +179,7 @@ async fn call_handler(
     next: Next,
 ) -> Response {
     let is_options = request.method() == Method::OPTIONS;
+    let preconditions = Preconditions::of(request.headers());
     let mut response = match resource.cpu.is_limited() {
         // Box the CPU-limited future. Otherwise it would also enlarge the futures of routes that
         // have no CPU limit.
@@ -196,6 +198,7 @@ async fn call_handler(
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(header::ALLOW, resource.allow_header());
     }
+    let response = preconditions.apply(response);
     match client.throttle() {
         Some(throttle) if response.status().is_success() => throttled(response, throttle),
         _ => response,
@@ -230,7 +233,8 @@ impl Policy {
         Some(AuditGuard { sink, event: AuditEvent { route: resource.name, node, status: None } })
     }
 
-    /// Checks the port's guard, the path, and the bans and limits for the client's address.
+    /// Checks the port's guard, the path, the bans and limits for the client's address, and the
+    /// standard headers.
     fn admit<'a>(
         &self,
         resource: Option<&'a Resource>,
@@ -247,7 +251,9 @@ impl Policy {
         if resource.is_probe {
             return Ok((resource, None));
         }
-        Ok((resource, client.listener().admit_request(&parts.headers, client.peer_ip())?))
+        let permit = client.listener().admit_request(&parts.headers, client.peer_ip())?;
+        standard_headers::check(parts)?;
+        Ok((resource, permit))
     }
 
     fn upgrade(

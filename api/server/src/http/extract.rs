@@ -96,7 +96,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
         match path.await {
             Ok(path) => Ok(Self(path.0)),
             Err(rejection) if rejection.status().is_server_error() => {
-                tracing::error!(%rejection, "path extractor does not match its route, this is a bug");
+                tracing::error!(%rejection, "wrong path extractor for route, this is a bug");
                 Err(codes::INTERNAL.into())
             }
             Err(_) => Err(codes::NOT_FOUND.into()),

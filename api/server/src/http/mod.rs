@@ -11,4 +11,5 @@ pub(crate) mod legacy;
 pub(crate) mod openapi;
 pub(crate) mod request_body;
 pub(crate) mod routes;
+pub(crate) mod standard_headers;
 pub(crate) mod upgrade;

@@ -24,6 +24,7 @@ use crate::{
     ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
     Origin, Problem, codes,
     connection::{drain::DrainRound, stream::Stream},
+    http::standard_headers::elements,
     limits::connections::ConnectionPermit,
 };
 
@@ -114,8 +115,7 @@ pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
 
 /// Returns `true` if a comma-separated header contains `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
-    let fields = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    fields.flat_map(|field| field.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
+    elements(headers, name.clone()).any(|item| item.eq_ignore_ascii_case(token))
 }
 
 /// Selects the first supported subprotocol in the client's list, or the default if there is none.
@@ -124,9 +124,8 @@ pub(crate) fn select_protocol<'a>(
     headers: &HeaderMap,
     protocols: &'a [SubProtocol],
 ) -> (&'a SubProtocol, bool) {
-    let fields = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
-    let names = fields.filter_map(|value| value.to_str().ok()).flat_map(|field| field.split(','));
-    let supported = |name: &str| protocols.iter().find(|supported| supported.name == name.trim());
+    let names = elements(headers, header::SEC_WEBSOCKET_PROTOCOL);
+    let supported = |name: &str| protocols.iter().find(|supported| supported.name == name);
     match names.filter_map(supported).next() {
         Some(requested) => (requested, true),
         None => (&protocols[0], false),

@@ -8,3 +8,4 @@ mod serve;
 mod stage;
 pub(crate) mod tcp;
 pub(crate) mod tls;
+mod unread_body;

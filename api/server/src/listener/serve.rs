@@ -18,23 +18,26 @@ use std::{
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use heliograph_websocket::with_read_buffer;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
-use hyper::{body::Incoming, server::conn::http1, service::Service};
+use hyper::{
+    body::{Body as _, Incoming},
+    server::conn::http1,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf},
+    io::{AsyncWrite, AsyncWriteExt as _},
     time::timeout,
 };
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 
 use crate::{
-    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
-    codes,
+    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, Problem, codes,
     connection::{
+        activity::{Activity, ActivityStream, Phase, RequestGuard},
         admission::ListenerState,
         drain::DrainController,
         stream::{Stream, StreamHandler},
@@ -45,7 +48,10 @@ use crate::{
         dispatcher::Dispatcher,
         upgrade::{OnUpgrade, PendingUpgrade},
     },
-    listener::stage::Stage,
+    listener::{
+        stage::Stage,
+        unread_body::{SharedBody, linger},
+    },
     metrics::PANICS,
     response::body::with_reservation,
 };
@@ -53,14 +59,8 @@ use crate::{
 /// Maximum number of request headers that hyper accepts. It is higher than the server's own limit,
 /// so that the server rejects the request first and can send an error with a JSON body.
 const HYPER_MAX_HEADERS: usize = 128;
-/// Maximum time to keep reading a rejected upload, so that the client receives the response instead
-/// of a TCP reset.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum idle time while reading the rest of a rejected upload.
-const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum bytes to read and discard after an upload has been rejected. A user might plausibly try
-/// to upload 100 MB, and this limit is twice that size.
-const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
+/// Timeout for writing an error response after hyper has given up on a connection.
+const RAW_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by all connections of a TCP listener.
 pub(crate) struct Shared {
@@ -96,82 +96,85 @@ impl Shared {
     }
 }
 
-#[derive(Default)]
-struct PostHttpState {
+/// The HTTP state of one connection.
+struct HttpConnection {
+    shared: Arc<Shared>,
+    handler: Arc<Dispatcher>,
+    peer: PeerInfo,
+    activity: Arc<Activity>,
+    /// The callback that takes over the connection after a `101 Switching Protocols` response.
     on_upgrade: Mutex<Option<OnUpgrade>>,
+    /// Whether the client may still be sending when the connection closes.
     linger: AtomicBool,
 }
 
-struct HttpService {
-    shared: Arc<Shared>,
-    handler: Arc<Dispatcher>,
-    post_http: Arc<PostHttpState>,
-    peer: PeerInfo,
-}
-
-impl Service<Request<Incoming>> for HttpService {
-    type Response = HttpResponse;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
-
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        let client = ClientContext::new(&self.shared.state, self.peer.clone(), request.headers());
-        request.extensions_mut().insert(client);
-        let (shared, post_http) = (Arc::clone(&self.shared), Arc::clone(&self.post_http));
-        let (handler, reservation) = (Arc::clone(&self.handler), self.peer.budget.reservation());
-        Box::pin(async move {
-            let mut response =
-                handle_request(&shared, handler, &post_http, request, reservation).await;
-            response.headers_mut().insert(header::DATE, crate::http::date::now());
-            Ok(response)
+impl HttpConnection {
+    /// Handles one request. hyper drops the future if the client disconnects.
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        guard: RequestGuard,
+    ) -> HttpResponse {
+        // Reading the body of such a request would invite the client to send it.
+        let awaits_continue = request.headers().contains_key(header::EXPECT);
+        let request = request.map(SharedBody::new);
+        let body = request.body().clone();
+        let mut response = match self.dispatch(request.map(Body::new)).await {
+            Ok(response) => response,
+            Err(problem) => self.handler.reject(problem),
+        };
+        response.headers_mut().insert(header::DATE, crate::http::date::now());
+        if let Some(upgrade) = response.extensions_mut().remove::<PendingUpgrade>() {
+            *self.on_upgrade.lock() = upgrade.take();
+            return response;
+        }
+        let must_close = response.headers().contains_key(header::CONNECTION)
+            || !(body.is_end_stream() || (!awaits_continue && Box::pin(body.discard()).await));
+        self.linger.store(must_close, Ordering::Relaxed);
+        if must_close || self.shared.drain.is_draining() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if response.body().size_hint().exact().is_some() {
+            return response;
+        }
+        if !response.headers().contains_key(header::CONTENT_LENGTH) {
+            self.activity.enter(Phase::EventStream);
+        }
+        // The connection is busy until hyper drops the streamed body.
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                let _busy = &guard;
+                frame
+            }))
         })
     }
-}
 
-async fn handle_request(
-    shared: &Shared,
-    handler: Arc<Dispatcher>,
-    post_http: &PostHttpState,
-    request: Request<Incoming>,
-    reservation: MemoryReservation,
-) -> HttpResponse {
-    if let Err(problem) = check_head(&shared.state.limits, &request) {
-        post_http.linger.store(true, Ordering::Relaxed);
-        return handler.reject(problem);
-    }
-    if shared.is_overflow && !handler.is_probe(request.uri().path()) {
-        post_http.linger.store(true, Ordering::Relaxed);
-        return handler.reject(codes::CONNECTION_LIMIT.into());
-    }
-    let future = handler.handle(request.map(Body::new));
-    let mut response = match AssertUnwindSafe(future).catch_unwind().await {
-        Ok(response) => response,
-        Err(_panic) => {
+    async fn dispatch(&self, mut request: Request<Body>) -> Result<HttpResponse, Problem> {
+        let Self { shared, handler, peer, activity, .. } = self;
+        check_head(&shared.state.limits, &request)?;
+        if shared.is_overflow && !handler.is_probe(request.uri().path()) {
+            return Err(codes::CONNECTION_LIMIT.into());
+        }
+        let client = ClientContext::new(
+            &shared.state,
+            peer.clone(),
+            Arc::clone(activity),
+            request.headers(),
+        );
+        request.extensions_mut().insert(client);
+        let response = AssertUnwindSafe(handler.handle(request)).catch_unwind().await;
+        let response = response.map_err(|_panic| {
             counter!(PANICS).increment(1);
             tracing::error!("request handler panicked, this is a bug");
-            handler.reject(codes::INTERNAL.into())
-        }
-    };
-    if let Some(upgrade) = response.extensions_mut().remove::<PendingUpgrade>() {
-        *post_http.on_upgrade.lock() = upgrade.take();
-        return response;
-    }
-    response = match with_reservation(response, reservation) {
-        Ok(response) => response,
-        // There is not enough memory to send the response, so send an overload error instead. The
+            codes::INTERNAL
+        })?;
+        // If there is not enough memory to send the response, send an overload error instead. The
         // client can safely retry, because only read-only requests have responses this large.
-        Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
-    };
-    let is_closing = response.headers().get(header::CONNECTION).is_some();
-    if is_closing {
-        post_http.linger.store(true, Ordering::Relaxed);
-    } else if shared.drain.is_draining() {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        with_reservation(response, peer.budget.reservation()).map_err(|_| codes::OVERLOADED.into())
     }
-    response
 }
 
-fn check_head(limits: &ListenerLimits, request: &Request<Incoming>) -> Result<(), Problem> {
+fn check_head(limits: &ListenerLimits, request: &Request<Body>) -> Result<(), Problem> {
     let headers = request.headers();
     let line = request.method().as_str().len() + request.uri().path().len();
     let query = request.uri().query().map_or(0, str::len);
@@ -207,7 +210,9 @@ pub(crate) fn serve(
             let (address, budget) = (peer.address, peer.budget.clone());
             match serve_http(stream, handler, peer, &shared).await {
                 NextStage::Close => None,
-                NextStage::Linger(stream) => Some(Stage::last(linger(stream))),
+                NextStage::Linger(stream) => {
+                    Some(Stage::last(linger(stream, shared.shutdown.clone())))
+                }
                 NextStage::Upgrade(stream, read_buf, on_upgrade) => {
                     let conn = shared.connection_context(address, budget, &stream);
                     Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))
@@ -253,21 +258,29 @@ async fn serve_http(
     shared: &Arc<Shared>,
 ) -> NextStage {
     let limits = &shared.state.limits;
-    let post_http = Arc::new(PostHttpState::default());
-    let io = TokioIo::new(WriteTimeoutStream::new(
-        stream,
-        limits.write_timeout,
-        peer.budget.reservation(),
-    ));
-    let service = HttpService {
+    let activity = Arc::new(Activity::default());
+    let io = TokioIo::new(ActivityStream {
+        stream: WriteTimeoutStream::new(stream, limits.write_timeout, peer.budget.reservation()),
+        activity: Arc::clone(&activity),
+        listener: Arc::clone(&shared.state),
+        client_addr: shared.state.client_addr_for_ip(peer.address),
+    });
+    let http = Arc::new(HttpConnection {
         shared: Arc::clone(shared),
         handler: Arc::clone(&handler),
-        post_http: Arc::clone(&post_http),
         peer,
-    };
+        activity,
+        on_upgrade: Mutex::default(),
+        linger: AtomicBool::new(false),
+    });
+    let service = service_fn(|request: Request<Incoming>| {
+        let guard = RequestGuard::new(&http.activity);
+        Arc::clone(&http).respond(request, guard).map(Ok::<_, Infallible>).boxed()
+    });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits.head_timeout)
+        // This timeout starts when the previous response ends. `ActivityStream` limits the head.
+        .header_read_timeout(limits.keep_alive_timeout.max(limits.head_timeout))
         .max_headers(HYPER_MAX_HEADERS.max(limits.max_headers * 2))
         .max_buf_size(limits.max_head_bytes.saturating_mul(2).max(16 * 1024))
         .serve_connection(io, service);
@@ -288,14 +301,14 @@ async fn serve_http(
         .await
     };
     let parts = connection.into_parts();
-    let stream = parts.io.into_inner().into_inner();
-    let on_upgrade = post_http.on_upgrade.lock().take();
+    let stream = parts.io.into_inner().stream.into_inner();
+    let on_upgrade = http.on_upgrade.lock().take();
     match (result, on_upgrade) {
         (Some(Ok(())), Some(on_upgrade)) => NextStage::Upgrade(stream, parts.read_buf, on_upgrade),
-        (Some(Ok(())), None) if post_http.linger.load(Ordering::Relaxed) => {
-            NextStage::Linger(stream)
-        }
-        (Some(Err(error)), None) if error.is_timeout() && !parts.read_buf.is_empty() => {
+        (Some(Ok(())), None) if http.linger.load(Ordering::Relaxed) => NextStage::Linger(stream),
+        (Some(Err(error)), None)
+            if is_head_timeout(&error, http.activity.phase()) && !parts.read_buf.is_empty() =>
+        {
             reject_incomplete_head(stream, handler.reject(codes::REQUEST_TIMEOUT.into())).await
         }
         (Some(Err(error)), None) if is_memory_exhausted(&error) => {
@@ -308,9 +321,16 @@ async fn serve_http(
     }
 }
 
+/// Returns `true` if hyper's timer or that of the [`ActivityStream`] ended the wait for a head.
+fn is_head_timeout(error: &hyper::Error, phase: Phase) -> bool {
+    let source = std::error::Error::source(error).and_then(|source| source.downcast_ref());
+    let kind = source.map(io::Error::kind);
+    error.is_timeout() || (phase == Phase::Head && kind == Some(io::ErrorKind::TimedOut))
+}
+
 /// Sends an error response to a client whose request head is incomplete.
 async fn reject_incomplete_head(mut stream: Stream, response: HttpResponse) -> NextStage {
-    match timeout(LINGER_IDLE_TIMEOUT, write_raw_response(&mut stream, response)).await {
+    match timeout(RAW_WRITE_TIMEOUT, write_raw_response(&mut stream, response)).await {
         Ok(Ok(())) => NextStage::Linger(stream),
         _ => NextStage::Close,
     }
@@ -338,28 +358,4 @@ async fn write_raw_response(
 
 fn status_line(status: StatusCode) -> String {
     format!("{} {}", status.as_u16(), status.canonical_reason().unwrap_or(""))
-}
-
-/// Discards incoming data, so that closing the socket does not reset the connection before the
-/// client has read the response.
-async fn linger(mut stream: impl AsyncRead + Unpin) {
-    let mut discard_some = |cx: &mut Context<'_>| {
-        with_read_buffer(|buffer| {
-            let mut read = ReadBuf::new(buffer);
-            let poll = Pin::new(&mut stream).poll_read(cx, &mut read);
-            poll.map_ok(|()| read.filled().len())
-        })
-    };
-    let discard = async {
-        let mut bytes = 0;
-        while bytes < MAX_LINGER_BYTES {
-            match timeout(LINGER_IDLE_TIMEOUT, poll_fn(&mut discard_some)).await {
-                Ok(Ok(read)) if read > 0 => bytes += read,
-                _ => break,
-            }
-        }
-    };
-    // Read and discard the client's remaining data for at most `LINGER_TIMEOUT`. After this
-    // timeout, close the connection even if the client is still sending.
-    let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

@@ -10,11 +10,15 @@ use crate::BodyError;
 /// An HTTP response. This is axum's `Response` type.
 pub type HttpResponse = Response<Body>;
 
+/// The `Content-Type` of JSON responses. JSON is always UTF-8, but some clients assume Latin-1
+/// unless the charset is named.
+pub const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
+
 /// Builds a JSON response.
 pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     bytes_response(
         status,
-        "application/json",
+        JSON_CONTENT_TYPE,
         serde_json::to_vec(value).expect("response types serialize to JSON"),
     )
 }

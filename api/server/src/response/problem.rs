@@ -269,7 +269,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> HttpResponse {
         let status = self.code.status();
         let body = serde_json::to_vec(&self.document()).expect("a problem serializes to JSON");
-        let mut response = bytes_response(status, "application/problem+json", body);
+        let mut response = bytes_response(status, "application/problem+json; charset=utf-8", body);
         let headers = response.headers_mut();
         if let Some(seconds) = self.retry_after {
             headers.insert(header::RETRY_AFTER, seconds.into());

@@ -4,6 +4,7 @@
 
 mod echo;
 mod limits;
+mod protocol;
 mod routing;
 mod supervision;
 
@@ -76,6 +77,7 @@ impl TestNode {
                 Box::new(EchoFrontend(dedicated_addr, tls)),
                 Box::new(health),
                 Box::new(routing::RoutingFrontend),
+                Box::new(protocol::ProtocolFrontend),
             ],
             port,
         )

@@ -112,7 +112,7 @@ async fn openapi_document_groups_problem_codes_by_status() {
     let document: Value = serde_json::from_str(&node.request("GET /openapi.json").await.1).unwrap();
     assert_eq!(document["openapi"], "3.1.0");
     let paths: Vec<_> = document["paths"].as_object().unwrap().keys().collect();
-    assert_eq!(paths, ["/echo/{who}", "/sum/{value}"]);
+    assert_eq!(paths, ["/echo/{who}", "/sum/{value}", "/upload/{status}"]);
     let operation = &document["paths"]["/echo/{who}"]["post"];
     let statuses: Vec<_> = operation["responses"].as_object().unwrap().keys().collect();
     assert_eq!(statuses, ["200", "400", "403", "408", "411", "413", "431", "500", "503"]);

@@ -32,7 +32,11 @@ impl Response {
 
     /// Asserts that the body is a complete problem document and returns its error code.
     pub fn problem_code(&self) -> String {
-        assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
+        assert_eq!(
+            self.header("content-type"),
+            Some("application/problem+json; charset=utf-8"),
+            "{self:?}"
+        );
         let json = self.json();
         assert_eq!(json["status"], self.status);
         for field in ["type", "title", "detail", "code"] {
