@@ -4,17 +4,17 @@
 //! The most recent log entries are stored in the cluster as replicated rows. The only request
 //! parameter that a log entry contains is a node id.
 
+use axum::extract::State;
 use bytes::Bytes;
+use heliograph_admin_wire::{AuditEntries, AuditEntry};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, Transaction, TxnError,
 };
-use heliograph_server::{AuditEvent, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_server::{AuditEvent, Json, Problem};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::deadline::deadline;
+use crate::{deadline::deadline, error::ClusterProblems};
 
 pub(crate) const AUDIT: EntityKind = EntityKind(41);
 /// Maximum number of entries in the audit log. The oldest entries are deleted first. The limit is
@@ -43,17 +43,15 @@ struct AuditRow {
 }
 impl Row for AuditRow {}
 
-/// Handle for writing and listing audit log entries.
+/// Handle for writing audit log entries.
 pub(crate) struct AuditLog {
-    entities: Entities,
     queue: mpsc::Sender<AuditEvent>,
 }
 
 impl AuditLog {
     /// Returns the audit log and its writer task, which the caller must spawn.
-    pub(crate) fn new(entities: Entities) -> (Self, impl Future<Output = ()> + Send) {
+    pub(crate) fn new(writer: Entities) -> (Self, impl Future<Output = ()> + Send) {
         let (queue, mut event) = mpsc::channel::<AuditEvent>(QUEUE_CAPACITY);
-        let writer = entities.clone();
         let write = async move {
             while let Some(event) = event.recv().await {
                 let append = |txn: &mut Transaction<'_>| append(txn, &event);
@@ -65,7 +63,7 @@ impl AuditLog {
                 }
             }
         };
-        (Self { entities, queue }, write)
+        (Self { queue }, write)
     }
 
     /// Queues an event to be written to the audit log.
@@ -80,17 +78,19 @@ impl AuditLog {
             tracing::warn!(%error, "failed to write audit log entry");
         }
     }
+}
 
-    /// Lists the audit log entries, newest first.
-    pub(crate) async fn list(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let entries = self.entities.read(&entity_id(), deadline(), entries).await?;
-        let entry = |(_, entry): &(Bytes, AuditRow)| {
-            let AuditRow { time_ms, action, node, status } = entry;
-            json!({ "time": time_ms / 1000, "action": action, "node": node, "status": status })
-        };
-        let entries: Vec<_> = entries.iter().rev().map(entry).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "entries": entries })))
-    }
+/// List recent changes by operators.
+#[utoipa::path(
+    get, path = "/admin/v1/audit", operation_id = "listAuditEntries", tag = "cluster",
+    responses((status = 200, description = "The audit log", body = AuditEntries), ClusterProblems),
+)]
+pub(crate) async fn list(State(entities): State<Entities>) -> Result<Json<AuditEntries>, Problem> {
+    let rows = entities.read(&entity_id(), deadline(), entries).await?;
+    let entries = rows.into_iter().rev().map(|(_, AuditRow { time_ms, action, node, status })| {
+        AuditEntry { time: time_ms / 1000, action, node, status }
+    });
+    Ok(Json(AuditEntries { entries: entries.collect() }))
 }
 
 fn entity_id() -> EntityId {

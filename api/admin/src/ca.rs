@@ -4,15 +4,15 @@
 
 use std::fmt;
 
+use axum::extract::State;
+use heliograph_admin_wire::{CaRequest, CaStatus, Outcome};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, Transaction, TxnError,
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_server::{Json, Problem, codes};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-use crate::deadline::deadline;
+use crate::{deadline::deadline, error::ClusterProblems};
 
 pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
 
@@ -50,38 +50,57 @@ impl ClusterCa {
     }
 }
 
-/// Request handlers that store, delete and report on the cluster CA.
-pub(crate) struct CaStore(pub(crate) Entities);
+/// Check whether the cluster stores its CA.
+#[utoipa::path(
+    get, path = "/admin/v1/authority", operation_id = "getCaStatus", tag = "certificates",
+    responses(
+        (status = 200, description = "The state of the CA", body = CaStatus),
+        ClusterProblems,
+    ),
+)]
+pub(crate) async fn status(State(entities): State<Entities>) -> Result<Json<CaStatus>, Problem> {
+    let stored = entities.read(&ClusterCa::entity_id(), deadline(), ClusterCa::load).await?;
+    Ok(Json(CaStatus { is_stored: stored.is_some() }))
+}
 
-impl CaStore {
-    pub(crate) async fn status(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let stored = self.0.read(&ClusterCa::entity_id(), deadline(), ClusterCa::load).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "is_kept": stored.is_some() })))
-    }
+/// Store the CA, so that nodes renew their own certificates.
+#[utoipa::path(
+    put, path = "/admin/v1/authority", operation_id = "storeCa", tag = "certificates",
+    request_body = CaRequest,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, ClusterProblems,
+    ),
+)]
+pub(crate) async fn store(
+    State(entities): State<Entities>,
+    Json(CaRequest { certificate, key }): Json<CaRequest>,
+) -> Result<Json<Outcome>, Problem> {
+    write(&entities, Some(&ClusterCa { certificate, key })).await
+}
 
-    pub(crate) async fn store(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"certificate\": PEM, \"key\": PEM} with the certificate authority's \
-             certificate and private key. Alternatively, run `heliograph cluster certificates` \
-             with `--store-ca`.";
-        let ca: ClusterCa = ctx.json(hint).await?;
-        self.put(Some(&ca)).await
-    }
+/// Delete the stored CA, which stops automatic renewal.
+#[utoipa::path(
+    delete, path = "/admin/v1/authority", operation_id = "deleteCa", tag = "certificates",
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        ClusterProblems,
+    ),
+)]
+pub(crate) async fn remove(State(entities): State<Entities>) -> Result<Json<Outcome>, Problem> {
+    write(&entities, None).await
+}
 
-    pub(crate) async fn delete(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.put(None).await
-    }
-
-    async fn put(&self, ca: Option<&ClusterCa>) -> Result<HttpResponse, Problem> {
-        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            match ca {
-                Some(ca) => txn.put("", ca),
-                None => txn.delete(""),
-            }
-            Ok(())
-        };
-        self.0
-            .transact(&ClusterCa::entity_id(), self.0.new_idempotency_key(), deadline(), put)
-            .await?;
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
+async fn write(entities: &Entities, ca: Option<&ClusterCa>) -> Result<Json<Outcome>, Problem> {
+    let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        match ca {
+            Some(ca) => txn.put("", ca),
+            None => txn.delete(""),
+        }
+        Ok(())
+    };
+    entities
+        .transact(&ClusterCa::entity_id(), entities.new_idempotency_key(), deadline(), put)
+        .await?;
+    Ok(Json(Outcome::DONE))
 }

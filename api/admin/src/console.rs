@@ -3,13 +3,9 @@
 //! The console is a set of static files embedded in the binary. It calls the same API as
 //! `heliograph cluster`, with a token that the user enters.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use heliograph_cluster_api::settings::{Allowed, DEFINITIONS};
-use heliograph_server::{
-    HttpResponse, Port, Problem, RequestContext, ServerBuilder, codes, page_response,
-};
+use heliograph_server::{HttpResponse, Path, Port, Problem, ServerBuilder, codes, page_response};
 use serde_json::{Value, json};
 
 /// Restricts the console to scripts, resources and requests from its own origin.
@@ -27,27 +23,12 @@ const FILES: &[(&str, &[u8])] = files! {
 };
 
 /// Serves the console's static files. They contain no secrets, so no token is required.
-pub(crate) struct Console;
-
-impl Console {
-    /// Registers the console's routes on the admin port.
-    pub(crate) fn register(builder: &mut ServerBuilder<'_>) {
-        let console = Arc::new(Self);
-        builder.routes(Port::Admin).public().get("/", "console", &console, Self::index).get(
-            "/{file}",
-            "console",
-            &console,
-            Self::file,
-        );
-    }
-
-    async fn index(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        file("index.html")
-    }
-
-    async fn file(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        file(ctx.path_param("file").unwrap_or_default())
-    }
+pub(crate) fn register(builder: &mut ServerBuilder<'_>) {
+    builder
+        .routes(Port::Admin)
+        .public()
+        .page("/", "console", &(), async || file("index.html"))
+        .page("/{file}", "console", &(), async |Path(name): Path<String>| file(&name));
 }
 
 fn file(path: &str) -> Result<HttpResponse, Problem> {

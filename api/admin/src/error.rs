@@ -1,7 +1,10 @@
 //! Converts admin errors into HTTP problem responses.
 
 use heliograph_cluster_api::admin::AdminError;
-use heliograph_server::{FieldError, Problem, codes};
+use heliograph_server::{FieldError, Problem, codes, problems};
+
+problems!(pub(crate) ClusterProblems: codes::NOT_READY, codes::UNAVAILABLE);
+problems!(pub(crate) ChangeProblems: codes::CONFLICT, codes::NOT_READY, codes::UNAVAILABLE);
 
 pub(super) fn to_problem(error: AdminError) -> Problem {
     let field = |field| {

@@ -4,16 +4,16 @@
 
 use std::time::Duration;
 
+use axum::extract::State;
+use heliograph_admin_wire::{CompletedBackup, LastBackup, Outcome};
 use heliograph_cluster_api::entities::{
     Entities, EntityId, EntityKind, Row, Transaction, TxnError,
 };
-use heliograph_server::{FrontendContext, HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_server::{FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::time::sleep;
 
-use crate::{deadline::deadline, metrics::LAST_BACKUP_TIME};
+use crate::{deadline::deadline, error::ClusterProblems, metrics::LAST_BACKUP_TIME};
 
 pub(crate) const LAST_BACKUP: EntityKind = EntityKind(42);
 /// Delay before retrying a read when the cluster is unavailable.
@@ -37,29 +37,39 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError>
     txn.get("")
 }
 
-/// Request handlers that record and return the last backup.
-pub(crate) struct LastBackupStore(pub(crate) Entities);
+/// Report a completed backup.
+///
+/// `heliograph backup` sends this request automatically.
+#[utoipa::path(
+    post, path = "/admin/v1/backup", operation_id = "recordBackup", tag = "backup",
+    request_body = CompletedBackup,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, ClusterProblems,
+    ),
+)]
+pub(crate) async fn record(
+    State(entities): State<Entities>,
+    Json(CompletedBackup { started_ms }): Json<CompletedBackup>,
+) -> Result<Json<Outcome>, Problem> {
+    let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        txn.put("", &BackupRow { started_ms });
+        Ok(())
+    };
+    entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), put).await?;
+    Ok(Json(Outcome::DONE))
+}
 
-impl LastBackupStore {
-    pub(crate) async fn record(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let backup: BackupRow = ctx
-            .json(
-                "Send {\"begun_ms\": …} with the start time of the backup in milliseconds since \
-                 the Unix epoch. `heliograph backup` sends this request automatically.",
-            )
-            .await?;
-        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.put("", &backup);
-            Ok(())
-        };
-        self.0.transact(&entity_id(), self.0.new_idempotency_key(), deadline(), put).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
-    pub(crate) async fn get(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let last_backup = self.0.read(&entity_id(), deadline(), last_backup).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "last": last_backup })))
-    }
+/// Get the most recent backup.
+#[utoipa::path(
+    get, path = "/admin/v1/backup", operation_id = "getLastBackup", tag = "backup",
+    responses((status = 200, description = "The last backup", body = LastBackup), ClusterProblems),
+)]
+pub(crate) async fn read(State(entities): State<Entities>) -> Result<Json<LastBackup>, Problem> {
+    let row = entities.read(&entity_id(), deadline(), last_backup).await?;
+    Ok(Json(LastBackup {
+        last: row.map(|BackupRow { started_ms }| CompletedBackup { started_ms }),
+    }))
 }
 
 /// Spawns a task that updates the metric for the time of the last backup whenever the time stored

@@ -1,13 +1,15 @@
 //! The admin API: JSON over HTTP on a separate port, authenticated by a bearer token.
 //!
 //! - `routes`: routes, authentication and rate limits.
+//! - `cluster`: the cluster's status and the changes to it.
 //! - `console`: the web console, served on the same port.
 //! - `backup` and `last_backup`: backup endpoints and the time of the last backup.
 //! - `audit`: the audit log.
 //! - [`ClusterCa`]: the CA that nodes use to renew their certificates.
 //! - [`AdminToken`]: the token that operators authenticate with.
 //!
-//! The endpoints are documented in `docs/reference/admin-http.md`.
+//! The endpoints are documented in `docs/reference/admin-http.md`, and in the OpenAPI document that
+//! the admin port serves at `/openapi.json`.
 //!
 //! # Example
 //!
@@ -52,6 +54,7 @@
 mod audit;
 mod backup;
 mod ca;
+mod cluster;
 mod console;
 mod deadline;
 mod error;

@@ -1,34 +1,22 @@
 //! Routes and authentication of the admin API.
 
-use std::{str::FromStr, sync::Arc};
+use std::sync::Arc;
 
-use heliograph_cluster_api::{
-    Quota,
-    admin::{
-        AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, DeadLetterAction, DeadLetterId,
-        DrainUntil, NodeNumber, SalvageAction,
-    },
-    entities::{EntityHandler, NoopHandler},
-    model::DeviceId,
-};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Port, Problem, Rate, RateLimiter, RequestContext,
-    ServerBuilder, codes, json_response,
+    Frontend, FrontendContext, Port, Problem, Rate, RateLimiter, ServerBuilder, codes,
 };
-use http::{HeaderValue, Method, StatusCode, header, request::Parts};
-use serde::Deserialize;
-use serde_json::json;
+use http::{HeaderValue, header, request::Parts};
 use tokio::time::Instant;
+use utoipa_axum::routes;
 
 use crate::{
     AdminToken,
-    audit::{AUDIT, AuditLog},
+    audit::{self, AUDIT, AuditLog},
     backup,
-    ca::{CLUSTER_CA, CaStore},
-    console::Console,
-    deadline::deadline,
-    error::to_problem,
-    last_backup::{self, LAST_BACKUP, LastBackupStore},
+    ca::{self, CLUSTER_CA},
+    cluster, console,
+    last_backup::{self, LAST_BACKUP},
 };
 
 /// Admin API rate limit, well above the needs of one operator with a dashboard and a script.
@@ -63,76 +51,39 @@ impl Frontend for AdminFrontend {
     }
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        Console::register(builder);
-        let ca_store = Arc::new(CaStore(context.cluster.entities.clone()));
-        let (audit, audit_writer) = AuditLog::new(context.cluster.entities.clone());
-        let audit = Arc::new(audit);
+        console::register(builder);
+        let (admin, entities) = (&context.cluster.admin, &context.cluster.entities);
+        let (audit_log, audit_writer) = AuditLog::new(entities.clone());
         context.tasks.spawn_critical("audit-writer", audit_writer);
         last_backup::spawn_metric_updater(context);
-        let last_backup = Arc::new(LastBackupStore(context.cluster.entities.clone()));
-        let state = Arc::new(AdminState::new(self.0, Arc::clone(&context.cluster.admin)));
         builder
             .routes(Port::Admin)
-            .guard(&state, AdminState::authorize)
-            .audit(&audit, AuditLog::record)
-            .get("/admin/v1/audit", "admin_audit", &audit, AuditLog::list)
-            .get("/admin/v1/authority", "admin_authority", &ca_store, CaStore::status)
-            .route(Method::PUT, "/admin/v1/authority", "admin_authority", &ca_store, CaStore::store)
-            .route(
-                Method::DELETE,
-                "/admin/v1/authority",
-                "admin_authority",
-                &ca_store,
-                CaStore::delete,
-            )
-            .get("/admin/v1/backup", "admin_last_backup", &last_backup, LastBackupStore::get)
-            .post("/admin/v1/backup", "admin_backup", &last_backup, LastBackupStore::record)
-            .get("/admin/v1/status", "admin_status", &state, AdminState::status)
-            .post("/admin/v1/nodes/{node}/invite", "admin_invite", &state, AdminState::invite)
-            .post("/admin/v1/nodes/{node}/replace", "admin_replace", &state, AdminState::replace)
-            .post("/admin/v1/nodes/{node}/drain", "admin_drain", &state, AdminState::drain)
-            .post("/admin/v1/nodes/{node}/undrain", "admin_undrain", &state, AdminState::undrain)
-            .post("/admin/v1/nodes/{node}/remove", "admin_remove", &state, AdminState::remove)
-            .post("/admin/v1/nodes/{node}/salvage", "admin_salvage", &state, AdminState::salvage)
-            .get("/admin/v1/stuck", "admin_stuck", &state, AdminState::pending_issues)
-            .post(
-                "/admin/v1/stuck/{message}/repeat",
-                "admin_repeat",
-                &state,
-                AdminState::retry_dead_letter,
-            )
-            .post(
-                "/admin/v1/stuck/{message}/drop",
-                "admin_drop",
-                &state,
-                AdminState::drop_dead_letter,
-            )
-            .post(
-                "/admin/v1/blobs/accept-loss",
-                "admin_blob_loss",
-                &state,
-                AdminState::accept_blob_loss,
-            )
-            .post(
-                "/admin/v1/clock/confirm",
-                "admin_clock_confirm",
-                &state,
-                AdminState::confirm_clock,
-            )
-            .post("/admin/v1/clock/reset", "admin_clock_reset", &state, AdminState::reset_clock)
-            .post("/admin/v1/rebalance", "admin_rebalance", &state, AdminState::rebalance)
-            .post(
-                "/admin/v1/finish-upgrade",
-                "admin_finish_upgrade",
-                &state,
-                AdminState::finish_upgrade,
-            )
-            .post("/admin/v1/settings", "admin_settings", &state, AdminState::update_setting)
-            .post("/admin/v1/devices/quota", "admin_quota", &state, AdminState::set_quota)
-            .post("/admin/v1/backup/cut", "admin_cut", &state, AdminState::start_backup)
-            .post("/admin/v1/backup/copies", "admin_copy", &state, AdminState::wait_for_snapshot)
-            .post("/admin/v1/backup/pieces", "admin_piece", &state, AdminState::read_snapshot_chunk)
-            .post("/admin/v1/backup/blobs", "admin_blob", &state, AdminState::read_blob_chunk);
+            .guard(&Arc::new(Authorizer::new(self.0)), Authorizer::authorize)
+            .audit(&Arc::new(audit_log), AuditLog::record)
+            .add("admin_audit", entities, routes!(audit::list))
+            .add("admin_authority", entities, routes!(ca::status, ca::store, ca::remove))
+            .add("admin_last_backup", entities, routes!(last_backup::read, last_backup::record))
+            .add("admin_status", admin, routes!(cluster::status))
+            .add("admin_invite", admin, routes!(cluster::invite))
+            .add("admin_replace", admin, routes!(cluster::replace))
+            .add("admin_drain", admin, routes!(cluster::drain))
+            .add("admin_undrain", admin, routes!(cluster::undrain))
+            .add("admin_remove", admin, routes!(cluster::remove))
+            .add("admin_salvage", admin, routes!(cluster::salvage))
+            .add("admin_stuck", admin, routes!(cluster::pending_issues))
+            .add("admin_repeat", admin, routes!(cluster::retry_dead_letter))
+            .add("admin_drop", admin, routes!(cluster::drop_dead_letter))
+            .add("admin_blob_loss", admin, routes!(cluster::accept_blob_loss))
+            .add("admin_clock_confirm", admin, routes!(cluster::confirm_clock))
+            .add("admin_clock_reset", admin, routes!(cluster::reset_clock))
+            .add("admin_rebalance", admin, routes!(cluster::rebalance))
+            .add("admin_finish_upgrade", admin, routes!(cluster::finish_upgrade))
+            .add("admin_settings", admin, routes!(cluster::update_setting))
+            .add("admin_quota", admin, routes!(cluster::set_quota))
+            .add("admin_cut", admin, routes!(backup::start_backup))
+            .add("admin_copy", admin, routes!(backup::wait_for_snapshot))
+            .add("admin_piece", admin, routes!(backup::read_snapshot_chunk))
+            .add("admin_blob", admin, routes!(backup::read_blob_chunk));
     }
 }
 
@@ -143,213 +94,15 @@ enum Caller {
     Unauthenticated,
 }
 
-/// Shared state of the admin API handlers.
-struct AdminState {
+/// The guard of the admin port.
+struct Authorizer {
     token: AdminToken,
-    admin: Arc<dyn ClusterAdmin>,
     limiter: RateLimiter<Caller>,
 }
 
-/// Request body for inviting a node.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct InviteRequest {
-    address: String,
-    #[serde(default)]
-    zone: String,
-}
-
-/// Optional request body for draining a node.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DrainRequest {
-    #[serde(default)]
-    until: DrainUntil,
-}
-
-/// Request body for recovering (salvaging) messages from a replica whose data no longer matches its
-/// Raft group. Such a replica's data is kept separately, in quarantine.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SalvageRequest {
-    action: SalvageAction,
-}
-
-/// Request body for setting a device's quota.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct QuotaRequest {
-    device: DeviceId,
-    quota: Quota,
-}
-
-impl AdminState {
-    fn new(token: AdminToken, admin: Arc<dyn ClusterAdmin>) -> Self {
-        Self { token, admin, limiter: RateLimiter::new() }
-    }
-
-    async fn status(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let status = self.admin.status(deadline()).await.map_err(to_problem)?;
-        Ok(json_response(StatusCode::OK, &status))
-    }
-
-    async fn invite(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let node = node(ctx)?;
-        let InviteRequest { address, zone } = ctx
-            .json("Send {\"address\": \"host:port\", \"zone\": \"…\"}. The zone is optional.")
-            .await?;
-        self.execute(AdminCommand::Invite { node, address, zone }).await
-    }
-
-    async fn replace(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.execute(AdminCommand::Replace { node: node(ctx)? }).await
-    }
-
-    async fn drain(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        const HINT: &str = "Send an empty body, or send {\"until\": …} to choose when the drain ends. `until` \
-             must be \"restart\" or \"undrain\".";
-        let node = node(ctx)?;
-        let DrainRequest { until } =
-            if ctx.has_body() { ctx.json(HINT).await? } else { DrainRequest::default() };
-        self.execute(AdminCommand::Drain { node, until }).await
-    }
-
-    async fn undrain(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.execute(AdminCommand::Undrain { node: node(ctx)? }).await
-    }
-
-    async fn remove(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.execute(AdminCommand::Remove { node: node(ctx)? }).await
-    }
-
-    async fn salvage(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let node = node(ctx)?;
-        let hint = "Send {\"action\": …}, where `action` is \"replay\", \"discard\" or \
-             \"force-discard\".";
-        let SalvageRequest { action } = ctx.json(hint).await?;
-        let deadline = Instant::now() + backup::SNAPSHOT_TIMEOUT;
-        let report = self.admin.salvage(node, action, deadline).await.map_err(to_problem)?;
-        tracing::info!(node, ?action, ?report, "salvage finished");
-        Ok(json_response(StatusCode::OK, &report))
-    }
-
-    async fn pending_issues(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let pending_issues = self.admin.pending_issues(deadline()).await.map_err(to_problem)?;
-        Ok(json_response(StatusCode::OK, &pending_issues))
-    }
-
-    async fn retry_dead_letter(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let message = match ctx.path_param("message") {
-            Some("all") => None,
-            _ => Some(numeric_param(ctx, "message")?),
-        };
-        self.resolve_dead_letters(message, DeadLetterAction::Retry).await
-    }
-
-    async fn drop_dead_letter(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.resolve_dead_letters(Some(numeric_param(ctx, "message")?), DeadLetterAction::Drop)
-            .await
-    }
-
-    async fn resolve_dead_letters(
-        &self,
-        message: Option<DeadLetterId>,
-        resolution: DeadLetterAction,
-    ) -> Result<HttpResponse, Problem> {
-        let count = self
-            .admin
-            .resolve_dead_letters(message, resolution, deadline())
-            .await
-            .map_err(to_problem)?;
-        tracing::info!(
-            action = ?resolution,
-            count,
-            "operator retried or dropped dead letters (internal messages that keep failing)"
-        );
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
-    }
-
-    async fn accept_blob_loss(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let count = self.admin.accept_blob_loss(deadline()).await.map_err(to_problem)?;
-        tracing::info!(
-            count,
-            "operator accepted the loss of blobs (stored files or large messages)"
-        );
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
-    }
-
-    async fn confirm_clock(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.adjust_clock(ClockAction::Confirm).await
-    }
-
-    async fn reset_clock(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.adjust_clock(ClockAction::Reset).await
-    }
-
-    async fn adjust_clock(&self, action: ClockAction) -> Result<HttpResponse, Problem> {
-        let count = self.admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
-        tracing::info!(action = action.name(), count, "operator adjusted the cluster clock");
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
-    }
-
-    async fn rebalance(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.admin.rebalance(deadline()).await.map_err(to_problem)?;
-        tracing::info!(action = "rebalance", "admin command accepted");
-        Ok(json_response(StatusCode::OK, &json!({ "outcome": "begun" })))
-    }
-
-    async fn finish_upgrade(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.execute(AdminCommand::FinishUpgrade).await
-    }
-
-    async fn update_setting(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let setting = ctx.json("Send one of the settings in docs/reference/admin-http.md.").await?;
-        self.execute(AdminCommand::Set { setting }).await
-    }
-
-    async fn set_quota(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"device\": \"…\", \"quota\": {…}}. The fields of `quota` are described in \
-             docs/reference/admin-http.md.";
-        let QuotaRequest { device, quota } = ctx.json(hint).await?;
-        self.execute(AdminCommand::SetQuota { device, quota }).await
-    }
-
-    async fn start_backup(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        backup::start_backup(self.admin.as_ref()).await
-    }
-
-    async fn wait_for_snapshot(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        backup::wait_for_snapshot(self.admin.as_ref(), ctx).await
-    }
-
-    async fn read_snapshot_chunk(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        backup::read_snapshot_chunk(self.admin.as_ref(), ctx, deadline()).await
-    }
-
-    async fn read_blob_chunk(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        backup::read_blob_chunk(self.admin.as_ref(), ctx, deadline()).await
-    }
-
-    /// Executes an admin command and logs its action, target node and outcome.
-    async fn execute(&self, command: AdminCommand) -> Result<HttpResponse, Problem> {
-        let (action, node) = (command.name(), command.node());
-        match self.admin.execute(command, deadline()).await {
-            Ok(outcome) => {
-                tracing::info!(action, node, "admin command accepted");
-                let body = match outcome {
-                    AdminOutcome::Token(token) => {
-                        json!({ "outcome": "done", "token": token.expose() })
-                    }
-                    AdminOutcome::Started => json!({ "outcome": "begun" }),
-                    AdminOutcome::Done => json!({ "outcome": "done" }),
-                };
-                Ok(json_response(StatusCode::OK, &body))
-            }
-            Err(error) => {
-                tracing::info!(action, node, %error, "admin command failed");
-                Err(to_problem(error))
-            }
-        }
+impl Authorizer {
+    fn new(token: AdminToken) -> Self {
+        Self { token, limiter: RateLimiter::new() }
     }
 
     /// Rejects requests without a valid admin token.
@@ -377,23 +130,6 @@ impl AdminState {
     }
 }
 
-fn node(ctx: &RequestContext) -> Result<NodeNumber, Problem> {
-    numeric_param(ctx, "node")
-}
-
-/// Parses a numeric path parameter. Rejects non-canonical forms such as "+4" and "04".
-fn numeric_param<N: FromStr + ToString>(ctx: &RequestContext, name: &str) -> Result<N, Problem> {
-    let text = ctx.path_param(name).unwrap_or_default();
-    let number = text.parse().ok().filter(|number: &N| number.to_string() == text);
-    let not_found = || {
-        Problem::from(codes::NOT_FOUND).detail(
-            "The path contains an invalid number. See docs/reference/admin-http.md for valid \
-             paths.",
-        )
-    };
-    number.ok_or_else(not_found)
-}
-
 #[cfg(test)]
 mod tests {
 
@@ -405,7 +141,7 @@ mod tests {
     fn token_guessing_is_rate_limited_separately_from_operators() {
         let secret = "0123456789abcdef".repeat(2);
         let token = AdminToken::from_text(&secret).unwrap();
-        let state = AdminState::new(token, heliograph_testkit::cluster().admin);
+        let state = Authorizer::new(token);
         let authorize = |token: Option<&str>| {
             let mut request = Request::builder();
             if let Some(token) = token {

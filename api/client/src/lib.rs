@@ -53,8 +53,7 @@ mod types;
 mod websocket;
 
 pub use admin::{
-    AdminClient, NodeChange, NodeChangeOutcome,
-    maintenance::AuditEntry,
+    AdminClient, NodeChange,
     mesh::{
         GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
     },
@@ -71,6 +70,7 @@ pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
 pub use files::FileUpload;
+pub use heliograph_admin_wire::{AuditEntry, Completion, CountOutcome, Outcome};
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};

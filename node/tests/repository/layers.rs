@@ -50,6 +50,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "heliograph-client",
         &[
+            "heliograph-admin-wire",
             "heliograph-cluster-api",
             "heliograph-egress",
             "heliograph-mesh-wire",
@@ -59,7 +60,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("heliograph-acme", &["heliograph-cluster-api", "heliograph-egress", "heliograph-server"]),
-    ("heliograph-admin", FRONTEND_DEPENDENCIES),
+    ("heliograph-admin", &["heliograph-admin-wire", "heliograph-cluster-api", "heliograph-server"]),
+    ("heliograph-admin-wire", &["heliograph-cluster-api"]),
     (
         "heliograph-mesh",
         &[

@@ -8,6 +8,10 @@ pub(crate) mod mosaic;
 use std::time::Duration;
 
 use bytes::Bytes;
+use heliograph_admin_wire::{
+    CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest, SalvageRequest,
+    SnapshotChunkRequest,
+};
 use heliograph_cluster_api::{
     ApiKey, Quota, Setting,
     admin::{
@@ -16,10 +20,11 @@ use heliograph_cluster_api::{
     },
 };
 use http::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
+use crate::{
+    Client, ClientConfig, ClientError, Endpoint,
+    rest::{parse, to_json},
+};
 
 /// Time added to the normal request timeout when the request waits for a Raft leader to write a
 /// snapshot. The server's timeout for such a request is slightly shorter than the client's.
@@ -29,24 +34,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     pub(crate) client: Client,
-}
-
-/// The response to a [`NodeChange`] request, which invites, replaces, drains, undrains or removes a
-/// node.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
-pub struct NodeChangeOutcome {
-    /// `"done"` if the requested change to the node is complete, or `"begun"` if the change
-    /// continues in the background. The cluster status shows the progress of the change.
-    pub outcome: String,
-    /// The single-use token with which the invited or replaced node joins the cluster. The server
-    /// returns it only in this response.
-    pub token: Option<String>,
-}
-
-impl std::fmt::Debug for NodeChangeOutcome {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NodeChangeOutcome").field("outcome", &self.outcome).finish_non_exhaustive()
-    }
 }
 
 /// An operator's request to add, replace or remove a node, or to take it out of service or return
@@ -124,10 +111,6 @@ impl AdminClient {
         message: Option<DeadLetterId>,
         resolution: DeadLetterAction,
     ) -> Result<u64, ClientError> {
-        #[derive(Deserialize)]
-        struct CountResponse {
-            count: u64,
-        }
         let target = message.map_or("all".to_owned(), |message| message.to_string());
         let action = match resolution {
             DeadLetterAction::Retry => "repeat",
@@ -136,7 +119,7 @@ impl AdminClient {
         let path = format!("/admin/v1/stuck/{target}/{action}");
         let response =
             self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountResponse { count }| count)
+        parse(&response).map(|CountOutcome { count, .. }| count)
     }
 
     /// Tells the cluster to stop trying to repair blobs (large messages and files) that every
@@ -146,14 +129,10 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the node or a replica is unreachable. A retry is safe.
     pub async fn accept_blob_loss(&self) -> Result<u64, ClientError> {
-        #[derive(Deserialize)]
-        struct CountResponse {
-            count: u64,
-        }
         let path = "/admin/v1/blobs/accept-loss";
         let response =
             self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountResponse { count }| count)
+        parse(&response).map(|CountOutcome { count, .. }| count)
     }
 
     /// Recovers the messages from the replica copies that `node` has saved, or deletes those
@@ -168,11 +147,10 @@ impl AdminClient {
         node: NodeNumber,
         action: SalvageAction,
     ) -> Result<SalvageReport, ClientError> {
-        let (path, body) = (format!("/admin/v1/nodes/{node}/salvage"), json!({ "action": action }));
+        let path = format!("/admin/v1/nodes/{node}/salvage");
         parse(
             &self
-                .client
-                .call_authenticated(Method::POST, &path, Some(&body), SNAPSHOT_TIMEOUT)
+                .call_json(Method::POST, &path, &SalvageRequest { action }, SNAPSHOT_TIMEOUT)
                 .await?,
         )
     }
@@ -197,13 +175,7 @@ impl AdminClient {
         pending: &PendingSnapshot,
     ) -> Result<BackupSnapshot, ClientError> {
         let path = "/admin/v1/backup/copies";
-        let body = serde_json::to_value(pending).expect("the type always serializes to JSON");
-        parse(
-            &self
-                .client
-                .call_authenticated(Method::POST, path, Some(&body), SNAPSHOT_TIMEOUT)
-                .await?,
-        )
+        parse(&self.call_json(Method::POST, path, pending, SNAPSHOT_TIMEOUT).await?)
     }
 
     /// Reads one chunk of a Raft snapshot for a backup, starting at byte `offset`. Returns an empty
@@ -217,9 +189,8 @@ impl AdminClient {
         snapshot: &BackupSnapshot,
         offset: u64,
     ) -> Result<Bytes, ClientError> {
-        let body = json!({ "copy": snapshot, "offset": offset });
-        let path = "/admin/v1/backup/pieces";
-        self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
+        let request = SnapshotChunkRequest { snapshot: snapshot.clone(), offset };
+        self.call_json(Method::POST, "/admin/v1/backup/pieces", &request, Duration::ZERO).await
     }
 
     /// Reads an encrypted chunk of a blob (a large message or a file) for a backup. Returns an
@@ -229,9 +200,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `unavailable` if none of the replicas that store the blob responds.
     pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
-        let body = serde_json::to_value(chunk).expect("the type always serializes to JSON");
-        let path = "/admin/v1/backup/blobs";
-        self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
+        self.call_json(Method::POST, "/admin/v1/backup/blobs", chunk, Duration::ZERO).await
     }
 
     /// Changes a cluster setting.
@@ -252,10 +221,8 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ClientError> {
-        let body = json!({ "device": device, "quota": quota });
-        let path = "/admin/v1/devices/quota";
-        self.client
-            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
+        let request = QuotaRequest { device: device.to_owned(), quota };
+        self.call_json(Method::POST, "/admin/v1/devices/quota", &request, Duration::ZERO)
             .await
             .map(drop)
     }
@@ -278,14 +245,10 @@ impl AdminClient {
     /// Fails if the nodes' clocks disagree, a shard has no leader, or an upgrade is unfinished. The
     /// call is safe to retry.
     pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
-        #[derive(Deserialize)]
-        struct CountResponse {
-            count: u64,
-        }
         let path = format!("/admin/v1/clock/{}", action.name());
         let response =
             self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountResponse { count }| count)
+        parse(&response).map(|CountOutcome { count, .. }| count)
     }
 
     /// Finalizes an upgrade. Afterward, no node can be downgraded to the previous release.
@@ -308,22 +271,30 @@ impl AdminClient {
         &self,
         node: NodeNumber,
         change: &NodeChange,
-    ) -> Result<NodeChangeOutcome, ClientError> {
-        let (name, body): (_, Option<Value>) = match change {
+    ) -> Result<Outcome, ClientError> {
+        let (name, body) = match change.clone() {
             NodeChange::Invite { address, zone } => {
-                ("invite", Some(json!({ "address": address, "zone": zone })))
+                ("invite", Some(to_json(&NodeInviteRequest { address, zone })))
             }
             NodeChange::Replace => ("replace", None),
-            NodeChange::Drain { until } => ("drain", Some(json!({ "until": until }))),
+            NodeChange::Drain { until } => ("drain", Some(to_json(&DrainRequest { until }))),
             NodeChange::Undrain => ("undrain", None),
             NodeChange::Remove => ("remove", None),
         };
         let path = format!("/admin/v1/nodes/{node}/{name}");
-        parse(
-            &self
-                .client
-                .call_authenticated(Method::POST, &path, body.as_ref(), Duration::ZERO)
-                .await?,
-        )
+        let response =
+            self.client.call_authenticated(Method::POST, &path, body.as_ref(), Duration::ZERO);
+        parse(&response.await?)
+    }
+
+    /// Sends a request with a JSON body. `wait` is added to the normal request timeout.
+    async fn call_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl serde::Serialize,
+        wait: Duration,
+    ) -> Result<Bytes, ClientError> {
+        self.client.call_authenticated(method, path, Some(&to_json(body)), wait).await
     }
 }

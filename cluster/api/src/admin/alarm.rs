@@ -9,11 +9,12 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::NodeNumber;
 
 /// The condition that an alarm reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AlarmKind {
     /// The node started from an older copy of its data directory.
@@ -82,9 +83,10 @@ impl fmt::Display for AlarmKind {
 }
 
 /// An active alarm.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Alarm {
     /// The node that raised the alarm.
+    #[schema(value_type = u16)]
     pub node: NodeNumber,
     /// The condition that the alarm reports.
     pub kind: AlarmKind,

@@ -1,6 +1,7 @@
 //! Commands with which operators change the cluster.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::NodeNumber;
 use crate::{JoinToken, Quota, Setting, model::DeviceId};
@@ -60,7 +61,7 @@ pub enum AdminCommand {
 }
 
 /// Determines when a node's drain ends. A drained node may not lead Raft groups until then.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainUntil {
     /// The node stays drained until it restarts, or until an operator sends

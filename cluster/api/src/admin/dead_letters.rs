@@ -8,11 +8,12 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::NodeNumber;
 
 /// The kind of a problem that needs an operator. Also used as a metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum IssueKind {
     /// An internal message to an entity (a named set of rows) that the entity's handler rejects.
@@ -46,7 +47,7 @@ impl fmt::Display for IssueKind {
 }
 
 /// The problems that need an operator, as reported by the reachable nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PendingIssues {
     /// Internal messages between entities that failed repeatedly and were moved to the dead-letter
     /// queue, ordered by shard and message number.
@@ -57,6 +58,7 @@ pub struct PendingIssues {
     pub omitted: u64,
     /// Nodes that are low on disk space.
     #[serde(rename = "disks")]
+    #[schema(value_type = Vec<u16>)]
     pub low_disk_nodes: Vec<NodeNumber>,
     /// Shards that did not respond, so their dead letters are unknown.
     #[serde(rename = "unheard")]
@@ -65,9 +67,10 @@ pub struct PendingIssues {
 
 /// An internal message between entities (named sets of rows) that failed repeatedly and was moved
 /// to the dead-letter queue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeadLetter {
     /// The id that operators use to retry or drop the message.
+    #[schema(value_type = String, pattern = "^[0-9]+-[0-9]+$", examples("3-17"))]
     pub id: DeadLetterId,
     /// The kind of the destination entity.
     pub kind: u16,

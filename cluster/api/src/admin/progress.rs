@@ -1,9 +1,10 @@
 //! Progress of replica rebalancing.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// The progress of replica rebalancing, as seen by the metadata group's leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RebalanceProgress {
     /// The number of Raft groups whose replicas are being moved.
     #[serde(rename = "under_way")]

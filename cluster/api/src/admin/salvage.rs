@@ -4,10 +4,11 @@
 //! can recover the messages in that copy.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// An operation on all copies that one node has saved of replicas whose data differed from the
 /// leader's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SalvageAction {
     /// Finds the undelivered messages in the saved replica copies, and stores those that the
@@ -23,7 +24,7 @@ pub enum SalvageAction {
 
 /// The result of a [`SalvageAction`] on a node's saved replica copies. An action that deletes the
 /// copies sets only the field `copies`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SalvageReport {
     /// The number of saved copies of diverged replicas that the node had.
     pub copies: u64,

@@ -5,12 +5,13 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::{Alarm, NodeNumber, RebalanceProgress};
 use crate::Setting;
 
 /// The status of the whole cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
     /// The cluster id, as 32 hexadecimal digits.
     pub cluster_id: String,
@@ -18,6 +19,7 @@ pub struct ClusterStatus {
     pub topology_version: u64,
     /// The node that produced this report of the cluster's status.
     #[serde(rename = "answered_by")]
+    #[schema(value_type = u16)]
     pub reported_by: NodeNumber,
     /// The overall health, determined by the worst node, group or alarm.
     pub health: ClusterHealth,
@@ -46,18 +48,20 @@ pub struct ClusterStatus {
 
 /// An upgrade that the operator has not finished yet. Nodes can still be downgraded to the previous
 /// release.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UpgradeStatus {
     /// Members that run an older release than other members.
+    #[schema(value_type = Vec<u16>)]
     pub older: Vec<NodeNumber>,
     /// Cluster members that are unreachable, so their software version is unknown. The upgrade can
     /// be finished when both this list and `older` are empty.
     #[serde(rename = "silent")]
+    #[schema(value_type = Vec<u16>)]
     pub unreachable: Vec<NodeNumber>,
 }
 
 /// The overall health of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterHealth {
     /// Every group has a leader and its configured number of voters, and all voters are healthy.
@@ -80,9 +84,10 @@ impl fmt::Display for ClusterHealth {
 }
 
 /// The status of a registered node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
     /// The node's id.
+    #[schema(value_type = u16)]
     pub id: NodeNumber,
     /// The address at which peers reach the node.
     pub address: String,
@@ -117,7 +122,7 @@ pub struct NodeStatus {
 }
 
 /// The expiry time of one of a node's certificates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CertificateExpiry {
     /// The certificate's purpose.
     pub kind: CertificateKind,
@@ -127,7 +132,7 @@ pub struct CertificateExpiry {
 }
 
 /// The purpose of a certificate, which also determines how it is renewed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateKind {
     /// The certificate that authenticates the node to its peers.
@@ -153,7 +158,7 @@ impl fmt::Display for CertificateKind {
 }
 
 /// A node's lifecycle state in the cluster metadata.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
     /// The node is invited but has not joined yet.
@@ -182,7 +187,7 @@ impl fmt::Display for NodeState {
 }
 
 /// The reachability of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
     /// The node responded to this status request.
@@ -206,13 +211,14 @@ impl fmt::Display for Liveness {
 }
 
 /// The status of a Raft group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupStatus {
     /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub id: u32,
     /// The group's display name, such as `"metadata"` or `"shard 3"`.
     pub name: String,
     /// The group's active leader, if it has one.
+    #[schema(value_type = Option<u16>)]
     pub leader: Option<NodeNumber>,
     /// The Raft term of the group's active leader, if the group has one.
     #[serde(default)]
@@ -232,11 +238,13 @@ pub struct GroupStatus {
     /// The highest commit index that a reachable replica reported.
     pub commit_index: Option<u64>,
     /// Voters that responded to the status request.
+    #[schema(value_type = Vec<u16>)]
     pub live: Vec<NodeNumber>,
     /// Voters whose replica is corrupt. Such a voter cannot vote until its data has been copied
     /// again from the leader.
     #[serde(default)]
     #[serde(rename = "damaged")]
+    #[schema(value_type = Vec<u16>)]
     pub corrupt: Vec<NodeNumber>,
     /// Voters whose replica has a problem. They are not counted when checking whether a majority of
     /// the Raft group is healthy.
@@ -260,18 +268,20 @@ impl GroupStatus {
 }
 
 /// A voting replica with a problem, so that it may not hold a complete, durable copy of the data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnhealthyReplica {
     /// The node that holds the replica.
+    #[schema(value_type = u16)]
     pub node: NodeNumber,
     /// A description of the replica's problem.
     pub reason: String,
 }
 
 /// The identity of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaStatus {
     /// The node that holds the replica.
+    #[schema(value_type = u16)]
     pub node: NodeNumber,
     /// A counter that increases each time the replica's data is discarded and copied again from the
     /// leader.
@@ -279,7 +289,7 @@ pub struct ReplicaStatus {
 }
 
 /// A replica's replication lag behind its leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaLag {
     /// The replica whose lag is reported.
     pub replica: ReplicaStatus,
@@ -288,7 +298,7 @@ pub struct ReplicaLag {
 }
 
 /// A Raft group whose replicas are moving to their desired placement.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MoveStatus {
     /// The Raft group id.
     pub group: u32,
@@ -352,18 +362,19 @@ impl Host for NullHost {
 }
 
 /// A backup snapshot that a Raft group's leader has started to write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PendingSnapshot {
     /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub group: u32,
     /// The node that writes the snapshot.
+    #[schema(value_type = u16)]
     pub node: NodeNumber,
     /// The snapshot's log position and membership, hex-encoded.
     pub applied: String,
 }
 
 /// A reference to one chunk of a blob.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlobChunkRef {
     /// The id of the Raft group that stores the blob (`shard + 1`).
@@ -377,11 +388,12 @@ pub struct BlobChunkRef {
 
 /// A backup snapshot that is ready to be read from the Raft group's leader. It contains everything
 /// that was accepted before the backup started.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupSnapshot {
     /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub group: u32,
     /// The node that stores the snapshot.
+    #[schema(value_type = u16)]
     pub node: NodeNumber,
     /// The snapshot's id on the node that stores it.
     pub id: u64,

@@ -14,7 +14,7 @@ use heliograph_client::{
     AdminClient, AdminDeviceInfo, AuditEntry, BanOutcome, BlocklistEntry, ClientConfig,
     ClientError, DeviceList, GatewayCredentials, GatewayInfo, ImportOutcome, Invitation,
     MeshMessageInfo, ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage,
-    NodeChange, NodeChangeOutcome, OrderInfo, TakeoverRequest, UnapprovedRecord, WebhookInfo,
+    NodeChange, OrderInfo, Outcome, TakeoverRequest, UnapprovedRecord, WebhookInfo,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -98,7 +98,7 @@ impl ClusterClient {
         &self,
         node: NodeNumber,
         change: &NodeChange,
-    ) -> Result<NodeChangeOutcome, ExitError> {
+    ) -> Result<Outcome, ExitError> {
         self.call(was_not_executed, async |client| client.change_node(node, change).await).await
     }
 

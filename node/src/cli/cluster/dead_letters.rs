@@ -30,7 +30,7 @@ pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
     let count = ClusterClient::from_args(admin)?.resolve_dead_letters(id, action).await?;
     match admin.output {
         OutputFormat::Text => outln!("done: {} {verb}", plural(count, "dead letter")),
-        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
+        OutputFormat::Json => outln!("{}", json!(heliograph_client::CountOutcome::done(count))),
     }
     Ok(())
 }

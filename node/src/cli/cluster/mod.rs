@@ -24,7 +24,7 @@ mod wait;
 mod wait_condition;
 
 use anyhow::Context as _;
-use heliograph_client::{NodeChange, NodeChangeOutcome};
+use heliograph_client::{Completion, CountOutcome, NodeChange, Outcome};
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
@@ -153,7 +153,7 @@ async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
         OutputFormat::Text => {
             outln!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"))
         }
-        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
+        OutputFormat::Json => outln!("{}", json!(CountOutcome::done(count))),
     }
     Ok(())
 }
@@ -173,7 +173,7 @@ async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
         ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
     };
     match (ClusterClient::from_args(args)?.adjust_clock(action).await?, args.output) {
-        (count, OutputFormat::Json) => outln!("{}", json!({ "outcome": "done", "count": count })),
+        (count, OutputFormat::Json) => outln!("{}", json!(CountOutcome::done(count))),
         (0, OutputFormat::Text) => {
             outln!("nothing changed: no shard has a date that is {position} the wall clock")
         }
@@ -206,7 +206,7 @@ async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     client.rebalance().await?;
     match args.admin.output {
         OutputFormat::Text => outln!("rebalancing started"),
-        OutputFormat::Json => outln!("{}", json!({ "outcome": "begun" })),
+        OutputFormat::Json => outln!("{}", json!(Outcome::STARTED)),
     }
     if args.wait {
         let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
@@ -248,14 +248,16 @@ async fn change_node(
     Ok(())
 }
 
-fn print_change(
-    output: OutputFormat,
-    node: NodeNumber,
-    outcome: &NodeChangeOutcome,
-    message: &str,
-) {
+fn print_change(output: OutputFormat, node: NodeNumber, outcome: &Outcome, message: &str) {
+    #[derive(serde::Serialize)]
+    struct Change<'a> {
+        node: NodeNumber,
+        outcome: Completion,
+        token: Option<&'a str>,
+    }
     if output == OutputFormat::Json {
-        outln!("{}", json!({ "node": node, "outcome": outcome.outcome, "token": outcome.token }));
+        let token = outcome.token.as_deref();
+        outln!("{}", json!(Change { node, outcome: outcome.outcome, token }));
         return;
     }
     outln!("node {node} {message}");

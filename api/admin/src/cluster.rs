@@ -1,0 +1,369 @@
+//! Admin API endpoints that report on the cluster and change it.
+
+use std::{str::FromStr, sync::Arc};
+
+use axum::extract::{FromRequestParts, State};
+use heliograph_admin_wire::{
+    CountOutcome, DrainRequest, NodeInviteRequest, Outcome, QuotaRequest, SalvageRequest,
+};
+use heliograph_cluster_api::{
+    Setting,
+    admin::{
+        AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
+        DeadLetterId, PendingIssues, SalvageReport,
+    },
+    model::DeviceId,
+};
+use heliograph_server::{Json, Path, Problem, codes};
+use http::request::Parts;
+use tokio::time::Instant;
+
+use crate::{
+    backup::SNAPSHOT_TIMEOUT,
+    deadline::deadline,
+    error::{ChangeProblems, ClusterProblems, to_problem},
+};
+
+type Admin = State<Arc<dyn ClusterAdmin>>;
+
+/// The `{node}` path parameter.
+#[derive(utoipa::IntoParams)]
+#[into_params(names("node"), parameter_in = Path)]
+pub(crate) struct NodeParam(
+    /// The node's id.
+    #[param(minimum = 1, maximum = 65535, example = 4)]
+    u16,
+);
+
+impl<S: Send + Sync> FromRequestParts<S> for NodeParam {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let Path(node) = Path::<String>::from_request_parts(parts, state).await?;
+        parse_number(&node).map(Self)
+    }
+}
+
+/// Get the status of the nodes and Raft groups.
+#[utoipa::path(
+    get, path = "/admin/v1/status", operation_id = "getClusterStatus", tag = "cluster",
+    responses((status = 200, description = "The status", body = ClusterStatus), ClusterProblems),
+)]
+pub(crate) async fn status(State(admin): Admin) -> Result<Json<ClusterStatus>, Problem> {
+    admin.status(deadline()).await.map(Json).map_err(to_problem)
+}
+
+/// Allow a new node to join.
+///
+/// The response contains the token that the node needs.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/invite", operation_id = "inviteNode", tag = "nodes",
+    params(NodeParam), request_body = NodeInviteRequest,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn invite(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+    Json(NodeInviteRequest { address, zone }): Json<NodeInviteRequest>,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Invite { node, address, zone }).await
+}
+
+/// Allow a node that lost its disk to rejoin.
+///
+/// The response contains the token that the node needs.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/replace", operation_id = "replaceNode", tag = "nodes",
+    params(NodeParam),
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn replace(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Replace { node }).await
+}
+
+/// Move leaderships and clients off a node.
+///
+/// The node keeps its replicas.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/drain", operation_id = "drainNode", tag = "nodes",
+    params(NodeParam), request_body = Option<DrainRequest>,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn drain(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+    request: Option<Json<DrainRequest>>,
+) -> Result<Json<Outcome>, Problem> {
+    let Json(DrainRequest { until }) = request.unwrap_or_default();
+    execute(&*admin, AdminCommand::Drain { node, until }).await
+}
+
+/// Return a drained node to service.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/undrain", operation_id = "undrainNode", tag = "nodes",
+    params(NodeParam),
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn undrain(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Undrain { node }).await
+}
+
+/// Remove a node.
+///
+/// The first request starts to move the node's replicas. Repeat it when they have moved.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/remove", operation_id = "removeNode", tag = "nodes",
+    params(NodeParam),
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn remove(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Remove { node }).await
+}
+
+/// Recover or discard the messages of a node's diverged replicas.
+#[utoipa::path(
+    post, path = "/admin/v1/nodes/{node}/salvage", operation_id = "salvageNode", tag = "nodes",
+    params(NodeParam), request_body = SalvageRequest,
+    responses(
+        (status = 200, description = "What happened to the messages", body = SalvageReport),
+        codes::BAD_JSON, codes::STORAGE_FAILED, codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn salvage(
+    State(admin): Admin,
+    NodeParam(node): NodeParam,
+    Json(SalvageRequest { action }): Json<SalvageRequest>,
+) -> Result<Json<SalvageReport>, Problem> {
+    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+    let report = admin.salvage(node, action, deadline).await.map_err(to_problem)?;
+    tracing::info!(node, ?action, ?report, "salvage finished");
+    Ok(Json(report))
+}
+
+/// List dead letters and other issues that need an operator.
+#[utoipa::path(
+    get, path = "/admin/v1/stuck", operation_id = "listPendingIssues", tag = "cluster",
+    responses((status = 200, description = "The issues", body = PendingIssues), ClusterProblems),
+)]
+pub(crate) async fn pending_issues(State(admin): Admin) -> Result<Json<PendingIssues>, Problem> {
+    admin.pending_issues(deadline()).await.map(Json).map_err(to_problem)
+}
+
+/// Retry one dead letter or all of them.
+#[utoipa::path(
+    post, path = "/admin/v1/stuck/{message}/repeat",
+    operation_id = "retryDeadLetters", tag = "cluster",
+    params(("message" = String, Path, description = "An id, or `all`", example = "3-17")),
+    responses(
+        (status = 200, description = "The number of retried messages", body = CountOutcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn retry_dead_letter(
+    State(admin): Admin,
+    Path(message): Path<String>,
+) -> Result<Json<CountOutcome>, Problem> {
+    let message = (message != "all").then(|| parse_number(&message)).transpose()?;
+    resolve_dead_letters(&*admin, message, DeadLetterAction::Retry).await
+}
+
+/// Delete a dead letter.
+#[utoipa::path(
+    post, path = "/admin/v1/stuck/{message}/drop", operation_id = "dropDeadLetter", tag = "cluster",
+    params(("message" = String, Path, description = "The dead letter's id", example = "3-17")),
+    responses(
+        (status = 200, description = "The number of deleted messages", body = CountOutcome),
+        codes::NOT_FOUND, ChangeProblems,
+    ),
+)]
+pub(crate) async fn drop_dead_letter(
+    State(admin): Admin,
+    Path(message): Path<String>,
+) -> Result<Json<CountOutcome>, Problem> {
+    resolve_dead_letters(&*admin, Some(parse_number(&message)?), DeadLetterAction::Drop).await
+}
+
+/// Stop repairing blobs that every replica has lost.
+///
+/// One request handles one batch. Repeat it until the count is 0.
+#[utoipa::path(
+    post, path = "/admin/v1/blobs/accept-loss", operation_id = "acceptBlobLoss", tag = "cluster",
+    responses(
+        (status = 200, description = "The number of blobs", body = CountOutcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn accept_blob_loss(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
+    let count = admin.accept_blob_loss(deadline()).await.map_err(to_problem)?;
+    tracing::info!(count, "operator accepted the loss of blobs (stored files or large messages)");
+    Ok(Json(CountOutcome::done(count)))
+}
+
+/// Move shard time forward to the wall clock.
+///
+/// Data whose retention time has passed then expires.
+#[utoipa::path(
+    post, path = "/admin/v1/clock/confirm", operation_id = "confirmClock", tag = "cluster",
+    responses(
+        (status = 200, description = "The number of changed shards", body = CountOutcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn confirm_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
+    adjust_clock(&*admin, ClockAction::Confirm).await
+}
+
+/// Move shard time back to the wall clock.
+#[utoipa::path(
+    post, path = "/admin/v1/clock/reset", operation_id = "resetClock", tag = "cluster",
+    responses(
+        (status = 200, description = "The number of changed shards", body = CountOutcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
+    adjust_clock(&*admin, ClockAction::Reset).await
+}
+
+/// Distribute replicas and leaders evenly over the nodes.
+#[utoipa::path(
+    post, path = "/admin/v1/rebalance", operation_id = "rebalance", tag = "cluster",
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<Outcome>, Problem> {
+    admin.rebalance(deadline()).await.map_err(to_problem)?;
+    tracing::info!(action = "rebalance", "admin command accepted");
+    Ok(Json(Outcome::STARTED))
+}
+
+/// Finish an upgrade.
+///
+/// Afterward, no node can be downgraded to the previous release.
+#[utoipa::path(
+    post, path = "/admin/v1/finish-upgrade", operation_id = "finishUpgrade", tag = "cluster",
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        ChangeProblems,
+    ),
+)]
+pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::FinishUpgrade).await
+}
+
+/// Change a cluster setting.
+#[utoipa::path(
+    post, path = "/admin/v1/settings", operation_id = "updateSetting", tag = "cluster",
+    request_body = Setting,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
+    ),
+)]
+pub(crate) async fn update_setting(
+    State(admin): Admin,
+    Json(setting): Json<Setting>,
+) -> Result<Json<Outcome>, Problem> {
+    execute(&*admin, AdminCommand::Set { setting }).await
+}
+
+/// Set the quotas of one device.
+#[utoipa::path(
+    post, path = "/admin/v1/devices/quota", operation_id = "setDeviceQuota", tag = "devices",
+    request_body = QuotaRequest,
+    responses(
+        (status = 200, description = "The change was accepted", body = Outcome),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
+    ),
+)]
+pub(crate) async fn set_quota(
+    State(admin): Admin,
+    Json(QuotaRequest { device, quota }): Json<QuotaRequest>,
+) -> Result<Json<Outcome>, Problem> {
+    let device = DeviceId::new(&device).map_err(|error| {
+        Problem::from(codes::BAD_JSON).detail(format!("Invalid device: {error}."))
+    })?;
+    execute(&*admin, AdminCommand::SetQuota { device, quota }).await
+}
+
+async fn resolve_dead_letters(
+    admin: &dyn ClusterAdmin,
+    message: Option<DeadLetterId>,
+    action: DeadLetterAction,
+) -> Result<Json<CountOutcome>, Problem> {
+    let count =
+        admin.resolve_dead_letters(message, action, deadline()).await.map_err(to_problem)?;
+    tracing::info!(
+        ?action,
+        count,
+        "operator retried or dropped dead letters (internal messages that keep failing)"
+    );
+    Ok(Json(CountOutcome::done(count)))
+}
+
+async fn adjust_clock(
+    admin: &dyn ClusterAdmin,
+    action: ClockAction,
+) -> Result<Json<CountOutcome>, Problem> {
+    let count = admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
+    tracing::info!(action = action.name(), count, "operator adjusted the cluster clock");
+    Ok(Json(CountOutcome::done(count)))
+}
+
+/// Executes an admin command and logs its action, target node and outcome.
+async fn execute(
+    admin: &dyn ClusterAdmin,
+    command: AdminCommand,
+) -> Result<Json<Outcome>, Problem> {
+    let (action, node) = (command.name(), command.node());
+    let outcome = admin.execute(command, deadline()).await.map_err(|error| {
+        tracing::info!(action, node, %error, "admin command failed");
+        to_problem(error)
+    })?;
+    tracing::info!(action, node, "admin command accepted");
+    Ok(Json(match outcome {
+        AdminOutcome::Token(token) => {
+            Outcome { token: Some(token.expose().to_owned()), ..Outcome::DONE }
+        }
+        AdminOutcome::Started => Outcome::STARTED,
+        AdminOutcome::Done => Outcome::DONE,
+    }))
+}
+
+/// Parses a numeric path parameter. Rejects non-canonical forms such as "+4" and "04".
+fn parse_number<N: FromStr + ToString>(text: &str) -> Result<N, Problem> {
+    let number = text.parse().ok().filter(|number: &N| number.to_string() == text);
+    let not_found = || {
+        Problem::from(codes::NOT_FOUND).detail(
+            "The path contains an invalid number. See docs/reference/admin-http.md for valid \
+             paths.",
+        )
+    };
+    number.ok_or_else(not_found)
+}

@@ -1,0 +1,178 @@
+//! Requests and responses of the admin API, shared by the server and the client.
+//!
+//! Types that the cluster itself produces, such as its status, are in
+//! [`heliograph_cluster_api::admin`]. Each frontend defines the types of its own admin routes.
+
+use std::fmt;
+
+use heliograph_cluster_api::{
+    Quota,
+    admin::{BackupSnapshot, DrainUntil, NodeNumber, SalvageAction},
+};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Whether an accepted change is complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Completion {
+    /// The change is complete.
+    Done,
+    /// The change continues in the background. The cluster status shows its progress.
+    #[serde(rename = "begun")]
+    Started,
+}
+
+/// The result of a change that the cluster accepted.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Outcome {
+    /// `done` if the change is complete, or `begun` if it continues in the background.
+    pub outcome: Completion,
+    /// The single-use token with which an invited or replaced node joins the cluster. It cannot be
+    /// fetched again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub token: Option<String>,
+}
+
+impl Outcome {
+    /// A change that is complete.
+    pub const DONE: Self = Self { outcome: Completion::Done, token: None };
+    /// A change that continues in the background.
+    pub const STARTED: Self = Self { outcome: Completion::Started, token: None };
+}
+
+impl fmt::Debug for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Outcome").field("outcome", &self.outcome).finish_non_exhaustive()
+    }
+}
+
+/// The result of a change to several items.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CountOutcome {
+    /// Number of items that were changed.
+    #[schema(examples(3))]
+    pub count: u64,
+    /// Always `done`.
+    pub outcome: Completion,
+}
+
+impl CountOutcome {
+    /// Creates the result of a completed change to `count` items.
+    pub const fn done(count: u64) -> Self {
+        Self { count, outcome: Completion::Done }
+    }
+}
+
+/// A node that may join the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NodeInviteRequest {
+    /// The address at which other nodes reach the new node, as `host:port`.
+    #[schema(examples("relay-4.example.org:7400"))]
+    pub address: String,
+    /// The availability zone in which the new node runs. May be empty.
+    #[serde(default)]
+    #[schema(examples("eu-west-1a"))]
+    pub zone: String,
+}
+
+/// The options of a drain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DrainRequest {
+    /// The event that returns the node to service. The default is its next restart.
+    #[serde(default)]
+    pub until: DrainUntil,
+}
+
+/// A decision about a node's quarantined copies of diverged replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SalvageRequest {
+    /// Whether to recover the messages or to delete the copies.
+    pub action: SalvageAction,
+}
+
+/// The quotas of one device, which replace the cluster's defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QuotaRequest {
+    /// The device id.
+    #[schema(min_length = 1, max_length = 128, examples("alice"))]
+    pub device: String,
+    /// The new quotas. A missing field selects the cluster's default.
+    pub quota: Quota,
+}
+
+/// The position of a chunk in a backup snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotChunkRequest {
+    /// The snapshot, exactly as `POST /admin/v1/backup/copies` returned it.
+    #[serde(rename = "copy")]
+    pub snapshot: BackupSnapshot,
+    /// The position of the first byte to read.
+    #[schema(examples(0))]
+    pub offset: u64,
+}
+
+/// A backup that has completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CompletedBackup {
+    /// Start time of the backup, in milliseconds since the Unix epoch.
+    #[serde(rename = "begun_ms")]
+    #[schema(examples(1_798_761_600_000_u64))]
+    pub started_ms: u64,
+}
+
+/// The most recent backup that was reported to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LastBackup {
+    /// The backup, or null if none was reported.
+    pub last: Option<CompletedBackup>,
+}
+
+/// The certificate authority (CA) that signs node certificates.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CaRequest {
+    /// The CA certificate in PEM format.
+    pub certificate: String,
+    /// The CA's private key in PEM format.
+    pub key: String,
+}
+
+/// Whether the cluster stores its certificate authority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CaStatus {
+    /// `true` if the CA is stored, so that nodes renew their own certificates.
+    #[serde(rename = "is_kept")]
+    pub is_stored: bool,
+}
+
+/// The most recent changes that operators requested.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AuditEntries {
+    /// At most 500 entries, newest first.
+    pub entries: Vec<AuditEntry>,
+}
+
+/// An operator request recorded in the audit log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AuditEntry {
+    /// The time of the request, in Unix seconds.
+    #[schema(examples(1_798_761_600))]
+    pub time: u64,
+    /// The short name of the requested operation.
+    #[schema(examples("drain"))]
+    pub action: String,
+    /// The node that the request acted on, if it acted on one node.
+    #[schema(value_type = Option<u16>)]
+    pub node: Option<NodeNumber>,
+    /// The HTTP status of the response, or null if the client disconnected first.
+    #[schema(examples(200))]
+    pub status: Option<u16>,
+}
