@@ -1,6 +1,9 @@
 //! An in-memory fake of the entity backend.
 
-use std::{collections::BTreeMap, future::ready};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -57,6 +60,8 @@ struct State {
     /// The response of each change that has been applied. A duplicate of the change gets the stored
     /// response.
     responses: BTreeMap<(EntityId, ChangeCause), Option<Bytes>>,
+    /// The ids of the blobs that have been attached to a row.
+    attached_blobs: BTreeSet<[u8; 16]>,
     keys_generated: u128,
     /// Notifies all watchers when any entity changes. A watcher may therefore be notified even
     /// though its own entity has not changed.
@@ -95,10 +100,15 @@ impl State {
         if response.is_none() {
             return CommitOutcome::Applied;
         }
-        if !stored.apply(change) {
+        let blobs = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.id);
+        if blobs.clone().any(|id| self.attached_blobs.contains(&id)) {
+            return CommitOutcome::NotUploaded;
+        }
+        if !self.entity(entity).apply(change) {
             self.responses.insert(id, None);
             return CommitOutcome::OutOfBounds;
         }
+        self.attached_blobs.extend(blobs);
         self.update_index(entity, &change.index);
         self.changes.send_replace(());
         if !matches!(cause, ChangeCause::Ensure(_)) {

@@ -1,5 +1,6 @@
 //! In-memory fakes of the cluster services for frontend tests, with fault injection and no
-//! durability. Use this crate only as a dev-dependency.
+//! durability. Use this crate only as a dev-dependency. The tests in
+//! `cluster/tests/delivery/contract` run against both the fakes and a real cluster.
 //!
 //! - [`cluster`] and [`cluster_with`] bundle all fakes into a [`Cluster`].
 //! - [`InMemoryRelay`], [`InMemoryEntities`], [`InMemoryBlobs`] and [`StubAdmin`] each replace one

@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-const LIST: EntityKind = EntityKind(1);
+pub(crate) const LIST: EntityKind = EntityKind(1);
 
 /// Message value that makes `ListHandler` panic.
 const PANIC_VALUE: i64 = 666;
@@ -64,17 +64,17 @@ pub(crate) fn handlers() -> HandlerRegistry {
     HandlerRegistry::new([Arc::new(ListHandler) as Arc<dyn EntityHandler>]).unwrap()
 }
 
-fn list(name: &str) -> EntityId {
+pub(crate) fn list(name: &str) -> EntityId {
     EntityId::new(LIST, name).unwrap()
 }
 
-fn increment(rows: &mut Transaction<'_>) -> Result<i64, TxnError> {
+pub(crate) fn increment(rows: &mut Transaction<'_>) -> Result<i64, TxnError> {
     let count = rows.get::<i64>("count")?.unwrap_or_default() + 1;
     rows.put("count", &count);
     Ok(count)
 }
 
-async fn read_numbers(entities: &Entities, list: &EntityId) -> Vec<i64> {
+pub(crate) async fn read_numbers(entities: &Entities, list: &EntityId) -> Vec<i64> {
     let read = |rows: &mut Transaction<'_>| rows.scan::<i64>([0_u8], [1_u8], 99);
     let read = entities.read(list, deadline(), read).await.unwrap();
     read.into_iter().map(|(_, number)| number).collect()

@@ -4,6 +4,7 @@
 
 mod allocations;
 mod blobs;
+mod contract;
 mod cpu_cost;
 mod device_admin;
 mod disk_space;

@@ -69,19 +69,19 @@ pub trait Messaging: Send + Sync + 'static {
     /// Waits for the next device that needs a push notification because it has pending messages and
     /// no open connection.
     ///
-    /// Each device is reported on only one node, and not again until it connects or 10 minutes have
-    /// passed.
+    /// Each device is reported on only one node, and not again until it connects, reads its mailbox
+    /// or 10 minutes have passed.
     fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId>;
 
     /// Subscribes a connection to its device's mailbox. The backlog is pushed first, then new
-    /// messages.
+    /// messages. If the device has several connections, only the newest one gets messages.
     ///
     /// `principal` comes from [`crate::Auth::authenticate`]. The shard checks its API key on every
     /// subscription, and closes the connection of an unregistered device with
     /// [`crate::CloseReason::KeyRevoked`].
     ///
     /// `received` lists unacknowledged messages that the device got on an earlier connection. They
-    /// are not pushed again and can be acknowledged on this connection.
+    /// are not pushed again and can be acknowledged on this connection with [`AckItem::Seq`].
     fn connect(
         &self,
         principal: &Principal,
