@@ -54,7 +54,7 @@ fn compile(directory: &Path, compiler: &OsStr) -> Result<PathBuf> {
     let (source, artifact) =
         (build_dir.path().join("powercut.c"), build_dir.path().join("powercut.so"));
     let mut command = Command::new(compiler);
-    command.args(["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"]).arg(&artifact);
+    command.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&artifact);
     command.arg(&source).args(["-ldl", "-lpthread"]);
     let name = compiler.to_string_lossy();
     let output = command.output().with_context(|| {

@@ -52,12 +52,15 @@ fn violation(policy: &Policy, package: &Value) -> Option<String> {
 }
 
 /// Returns the metadata of all packages that are built for the host platform.
+///
+/// `--offline` would fail on a new machine, because `cargo metadata` downloads a few optional
+/// dependencies that a build does not.
 fn packages() -> Vec<Value> {
     let version = Command::new("rustc").arg("-vV").output().unwrap();
     let version = String::from_utf8(version.stdout).unwrap();
     let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--offline", "--locked"])
+        .args(["metadata", "--format-version", "1", "--locked"])
         .args(["--filter-platform", host])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()

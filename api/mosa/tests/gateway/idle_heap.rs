@@ -18,7 +18,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tokio::sync::oneshot;
 
 use crate::{
-    idle_rss::upgrade_and_authenticate,
+    idle_rss::{raise_file_descriptor_limit, upgrade_and_authenticate},
     support::{TestConfig, TestServer, test_config},
 };
 
@@ -36,6 +36,7 @@ fn heap_bytes_per_connection<S>(
     config: TestConfig,
     connect: impl Fn(SocketAddr, &ApiKey) -> S,
 ) -> i64 {
+    raise_file_descriptor_limit();
     let (ready_tx, ready_rx) = mpsc::channel();
     let (start_tx, start_rx) = oneshot::channel::<()>();
     let (stop_tx, stop_rx) = oneshot::channel::<()>();

@@ -9,6 +9,7 @@ use std::{
 
 use heliograph_cluster_api::ApiKey;
 use heliograph_websocket::codec::{Opcode, write_masked_frame};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
 use crate::support::{TestServer, http::get};
@@ -19,6 +20,12 @@ const CONNECTIONS: usize = 1_900;
 /// Memory budget of an idle plaintext connection and its in-memory relay subscription, in a debug
 /// build.
 const MAX_BYTES_PER_CONNECTION: usize = 4 * 1024;
+
+/// Raises the soft limit, which is 1,024 on most systems. Each connection takes two descriptors.
+pub(super) fn raise_file_descriptor_limit() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+}
 
 /// Returns the resident memory of this process in bytes.
 fn resident_bytes() -> usize {
@@ -55,6 +62,7 @@ fn connect(address: SocketAddr, key: &ApiKey) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures resident memory, so it must run alone in the process"]
 async fn manual_idle_connection_stays_within_rss_budget() {
+    raise_file_descriptor_limit();
     let server = TestServer::start();
     let key = server.relay.device("bob");
     let address = server.address;
