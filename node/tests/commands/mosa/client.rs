@@ -178,7 +178,7 @@ fn plain_and_encrypted_files_round_trip() {
     };
     assert_eq!(node.receive(&[]).len(), 0, "bob's mailbox should be empty after registration");
     let sent = eventually_blocking(secs(30), || {
-        // Sending a file fails until the new cluster has enabled file transfers, so retry.
+        // Retry, because the new cluster may still be electing its leaders.
         let sent =
             run("file send", "alice", &["--unencrypted", "--to", "bob", from.to_str().unwrap()]);
         if sent.status.success() { Ok(sent) } else { Err(sent) }

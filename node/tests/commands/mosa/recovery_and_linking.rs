@@ -32,7 +32,7 @@ impl Gateway {
             url: format!("http://127.0.0.1:{port}"),
         };
         // Wait until the node is fully usable, by retrying a command that sets a contact policy.
-        // The command fails until the cluster has formed and has enabled that feature.
+        // The command fails until the cluster has formed.
         eventually_blocking(secs(60), || {
             let output = gateway.run("alice", "old", &["contact", "policy"], &["everyone"]);
             if output.status.success() { Ok(()) } else { Err(output) }
