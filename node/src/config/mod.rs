@@ -291,6 +291,14 @@ pub(crate) struct ClientSection {
     #[default(ListenerLimits::default().frontend_cpu_percent)]
     #[schemars(range(min = 1, max = 100))]
     pub(crate) frontend_cpu_share: u8,
+    /// Maximum idle time between two HTTP requests on one connection. Keep it above the idle
+    /// timeout of your load balancer, or a request can arrive just as the node closes the
+    /// connection.
+    // The server never uses less than the 15 s that it allows for a request head.
+    #[default(ListenerLimits::default().keep_alive_timeout)]
+    #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "15s", "x-maximum" = "1day"))]
+    pub(crate) keep_alive_timeout: Duration,
 }
 
 /// Whether the client listener uses TLS.
