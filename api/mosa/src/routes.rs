@@ -6,7 +6,10 @@ use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder};
 use utoipa::{
     OpenApi,
-    openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme},
+    openapi::{
+        RefOr, Required,
+        security::{HttpAuthScheme, HttpBuilder, SecurityScheme},
+    },
 };
 use utoipa_axum::routes;
 
@@ -112,12 +115,19 @@ fn client_api() -> utoipa::openapi::OpenApi {
 fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
     let keys = Protected::new(&services.authorizer, &services.api_keys);
     let recovery = Protected::new(&services.authorizer, &services.recovery);
+    // `Option<T>` as a `request_body` would also allow `null`, which the handler rejects.
+    let mut revoke = routes!(api_keys::revoke_key);
+    for operation in revoke.1.paths.values_mut().filter_map(|path| path.post.as_mut()) {
+        if let Some(RefOr::T(body)) = &mut operation.request_body {
+            body.required = Some(Required::False);
+        }
+    }
     routes
         .add("status", &services.status, routes!(status::get_status))
         .add("register", &services.registration, routes!(registration::register))
         .add("challenge", &services.challenges, routes!(challenge::get_challenge))
         .add("rotate", &keys, routes!(api_keys::rotate_key))
-        .add("revoke", &keys, routes!(api_keys::revoke_key))
+        .add("revoke", &keys, revoke)
         .add("recovery", &recovery, routes!(recovery_codes::set_recovery_code));
 }
 

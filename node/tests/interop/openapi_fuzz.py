@@ -132,6 +132,9 @@ def before_call(context, case, kwargs):
         case.body |= {"new_code": secrets.token_hex(16), "recovery_code": secrets.token_hex(16)}
     if case.path.endswith("register") and case.body.get("recovery_code") is not None:
         case.body["recovery_code"] = secrets.token_hex(16)
+    if case.path.endswith(("files/send", "files/chunk")):
+        # An earlier upload with the same id may have expired.
+        case.body["message_id"] = secrets.token_hex(8)
     if case.path.endswith("chunk"):
         case.body["chunk_index"] = min(case.body["chunk_index"], case.body["total_chunks"])
 

@@ -65,7 +65,7 @@ pub(crate) async fn rotate_key(
 #[utoipa::path(
     post, path = "/api/v1/auth/revoke", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
-    request_body = Option<RevokeRequest>,
+    request_body = RevokeRequest,
     responses(
         (status = 200, body = Revoked, description = "The keys are revoked on every node"),
         HeaderProblems, KeyProblems, BodyProblems,

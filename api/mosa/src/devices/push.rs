@@ -11,8 +11,7 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
-    self, DevicePushStatus, PushChanged, PushEndpoint, PushKeys,
-    PushSubscription::{Browser, Flat},
+    self, BrowserSubscription, DevicePushStatus, PushChanged, PushEndpoint, PushKeys,
 };
 use heliograph_push::{
     EgressClient, EgressPolicy, InvalidSubscription, PushClient, PushError, PushSubscription,
@@ -269,9 +268,10 @@ pub(crate) async fn end_push(
 /// Parses a browser's `PushSubscription` JSON, or an object with top-level `endpoint`, `p256dh` and
 /// `auth` fields.
 fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Problem> {
-    let endpoint = object.required_string("endpoint").map(|url| PushEndpoint(url.into()));
-    let (Browser { endpoint, keys } | Flat { endpoint, keys }) =
-        validated!(Browser { endpoint: endpoint, keys: parse_keys(object) })?;
+    let BrowserSubscription { endpoint, keys } = validated!(BrowserSubscription {
+        endpoint: object.required_string("endpoint").map(|url| PushEndpoint(url.into())),
+        keys: parse_keys(object),
+    })?;
     PushSubscription::new(&endpoint.0, &keys.p256dh, &keys.auth).map_err(|error| {
         let name = match error {
             InvalidSubscription::Endpoint => "endpoint",

@@ -115,6 +115,8 @@ impl DownloadService {
 }
 
 /// Download a file or a byte range, as its recipient or sender.
+///
+/// The `Content-Type` of the response is the `mime_type` of the upload, if it had one.
 #[utoipa::path(
     get, path = "/api/v1/files/{file_id}", tag = "MOSA", security(("key" = [])),
     params(
@@ -122,10 +124,10 @@ impl DownloadService {
         ("Range" = Option<String>, Header, nullable = false, description = "One byte range"),
     ),
     responses(
-        (status = 200, body = inline(FileContent), content_type = "application/octet-stream",
-            description = "The content of the file"),
-        (status = 206, body = inline(FileContent), content_type = "application/octet-stream",
-            description = "The requested byte range"),
+        (status = 200, description = "The content of the file",
+            content((inline(FileContent) = "application/octet-stream"), ("*/*"))),
+        (status = 206, description = "The requested byte range",
+            content((inline(FileContent) = "application/octet-stream"), ("*/*"))),
         (status = 304, description = "The file matches `If-None-Match`"),
         KeyProblems, codes::NOT_FOUND, codes::FILE_LOST, codes::RANGE_NOT_THERE,
     ),

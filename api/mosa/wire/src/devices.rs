@@ -132,23 +132,29 @@ pub struct LinkList {
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum PushSubscription {
-    /// The JSON format that browsers produce.
-    #[schema(title = "BrowserPushSubscription")]
-    Browser {
-        /// The URL at which the push service accepts notifications.
-        endpoint: PushEndpoint,
-        /// The keys of the subscription.
-        keys: PushKeys,
-    },
-    /// A format with all fields at the top level.
-    #[schema(title = "FlatPushSubscription")]
-    Flat {
-        /// The URL at which the push service accepts notifications.
-        endpoint: PushEndpoint,
-        /// The keys of the subscription.
-        #[serde(flatten)]
-        keys: PushKeys,
-    },
+    /// The format that browsers produce.
+    Browser(BrowserSubscription),
+    /// The format with all fields at the top level.
+    Flat(FlatSubscription),
+}
+
+/// A push subscription in the JSON format that browsers produce.
+#[derive(Serialize, ToSchema)]
+pub struct BrowserSubscription {
+    /// The URL at which the push service accepts notifications.
+    pub endpoint: PushEndpoint,
+    /// The keys of the subscription.
+    pub keys: PushKeys,
+}
+
+/// A push subscription with all fields at the top level.
+#[derive(Serialize, ToSchema)]
+pub struct FlatSubscription {
+    /// The URL at which the push service accepts notifications.
+    pub endpoint: PushEndpoint,
+    /// The keys of the subscription.
+    #[serde(flatten)]
+    pub keys: PushKeys,
 }
 
 /// An `https://` URL on the public Internet.

@@ -291,6 +291,7 @@ pub struct MailboxPosition {
     #[schema(schema_with = exact_priority)]
     pub priority: Priority,
     /// The `seq` of the message.
+    #[schema(format = "uint64")]
     pub seq: u64,
 }
 

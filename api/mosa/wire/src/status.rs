@@ -18,44 +18,57 @@ pub struct GatewayStatus {
 }
 
 /// The features and settings that a gateway announces to its clients.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GatewayCapabilities {
     /// Whether clients can connect over WebSocket.
-    #[schema(required = true)]
     pub websocket_enabled: bool,
     /// The URL of the WebSocket endpoint.
-    #[schema(required = true, examples("wss://relay.example.org/ws"))]
+    #[schema(examples("wss://relay.example.org/ws"))]
     pub websocket_url: String,
     /// The WebSocket subprotocols that the gateway supports.
+    #[serde(default)]
     pub websocket_subprotocols: Vec<String>,
     /// The WebSocket URLs of the individual nodes.
+    #[serde(default)]
     pub nodes: Vec<String>,
     /// The STUN and TURN servers for calls. TURN servers are listed only for authenticated devices.
+    #[serde(default)]
     pub ice_servers: Vec<IceServer>,
     /// Whether devices can subscribe to push notifications.
+    #[serde(default)]
     pub push_enabled: bool,
     /// Whether devices can send files.
+    #[serde(default)]
     pub files_enabled: bool,
     /// Whether the gateway forwards audio and video frames.
+    #[serde(default)]
     pub live_frames_enabled: bool,
     /// The rule for registering new devices.
+    #[serde(default)]
     pub registration: RegistrationPolicy,
     /// Always `majority`: an accepted message is on disk on a majority of replicas.
+    #[serde(default)]
     pub durability: String,
     /// The gateway's time, in Unix seconds.
+    #[serde(default)]
     pub server_time: u64,
     /// The largest accepted difference between `X-MOSA-Timestamp` and `server_time`, in seconds.
+    #[serde(default)]
     pub timestamp_skew_seconds: u64,
     /// The number of shards that have no leader and cannot accept messages.
+    #[serde(default)]
     pub shards_without_leader: u32,
     /// Seconds for which the gateway remembers a message id in order to detect duplicates.
+    #[serde(default)]
     pub dedup_window_seconds: u64,
     /// Seconds until a message without `ttl_seconds` expires.
+    #[serde(default)]
     pub ttl_default_seconds: u64,
     /// The largest accepted `ttl_seconds`.
+    #[serde(default)]
     pub ttl_max_seconds: u64,
     /// The size limits, rate limits and quotas.
+    #[serde(default)]
     #[schema(required = true)]
     pub limits: GatewayLimits,
 }
@@ -77,7 +90,6 @@ pub struct IceServer {
 
 /// The size limits, rate limits and default quotas of a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
 pub struct GatewayLimits {
     /// Maximum size of a request body other than an upload, in bytes.
     pub body_bytes_max: usize,
