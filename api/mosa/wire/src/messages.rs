@@ -291,7 +291,7 @@ pub struct MailboxPosition {
     #[schema(schema_with = exact_priority)]
     pub priority: Priority,
     /// The `seq` of the message.
-    #[schema(format = "uint64")]
+    #[schema(format = "uint64", maximum = 18_446_744_073_709_551_615_u64)]
     pub seq: u64,
 }
 
