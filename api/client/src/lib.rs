@@ -52,13 +52,7 @@ mod retry;
 mod types;
 mod websocket;
 
-pub use admin::{
-    AdminClient, NodeChange,
-    mesh::{
-        GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
-    },
-    mosaic::MosaicSelector,
-};
+pub use admin::{AdminClient, NodeChange, mosaic::MosaicSelector};
 pub use contact::{Contact, ParseContactError};
 pub use crypto::{
     device_key::{DeviceKey, KeyFileError},

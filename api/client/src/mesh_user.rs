@@ -12,11 +12,18 @@ use base64::{
 };
 use ed25519_dalek::{Signer as _, SigningKey};
 use heliograph_cluster_api::ApiKey;
-use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
+use heliograph_mesh_wire::{
+    Data, NodeNum, SecretKey,
+    api::{
+        self, AccessToken, Account, Direction, EncryptedPacket, MessageState, NodeIdResponse,
+        PacketIds, PacketIdsRequest, Radio, RadioMessageChanges, SendRequest, SendResponse,
+        SignInChallenge, SignInRequest, VirtualNodeRequest,
+    },
+};
 use http::{HeaderValue, Method};
 use parking_lot::Mutex;
 use ring::hkdf;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::{Client, ClientError, rest::parse};
@@ -72,66 +79,6 @@ impl std::fmt::Debug for RadioMessage {
     }
 }
 
-#[derive(Deserialize)]
-struct ChallengeResponse {
-    text: String,
-    challenge: String,
-}
-
-#[derive(Deserialize)]
-struct TokenResponse {
-    token: String,
-}
-
-#[derive(Deserialize)]
-struct AccountResponse {
-    public_key: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct NodeResponse {
-    node_id: String,
-}
-
-#[derive(Deserialize)]
-struct RadioResponse {
-    public_key: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct PacketIdsResponse {
-    packet_ids: Vec<u32>,
-}
-
-#[derive(Deserialize)]
-struct SendResponse {
-    state: String,
-}
-
-#[derive(Deserialize)]
-struct ChangesResponse {
-    messages: Vec<ChangedMessage>,
-    after: u64,
-}
-
-#[derive(Deserialize)]
-struct ChangedMessage {
-    message_id: String,
-    node_id: String,
-    direction: String,
-    state: String,
-    #[serde(rename = "sealed")]
-    encrypted: Option<EncryptedPacket>,
-    text: Option<String>,
-    public_key: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct EncryptedPacket {
-    packet_id: u32,
-    payload: String,
-}
-
 impl MeshUser {
     /// Signs in to the account derived from `secret`, creating the account if needed.
     ///
@@ -151,19 +98,19 @@ impl MeshUser {
         let token = Mutex::new(ApiKey::from_text(""));
         let (node, node_number) = (SecretKey::new(key("node 0")), NodeNum(0));
         let mut user = Self { client, account_key, node_key: node, node_number, token };
-        let existing: AccountResponse = user.request(Method::GET, "account", None).await?;
+        let existing: Account = user.request(Method::GET, "account", None).await?;
         for attempt in 0..MAX_KEY_ATTEMPTS {
             user.node_key = SecretKey::new(key(&format!("node {attempt}")));
             let public = STANDARD.encode(user.node_key.public_key());
             if existing.public_key.as_ref().is_some_and(|existing| *existing != public) {
                 continue;
             }
-            let body = json!({ "public_key": public, "name": name });
-            match user.request::<NodeResponse>(Method::PUT, "account/node", Some(&body)).await {
+            let body = json!(VirtualNodeRequest { public_key: public, name: name.into() });
+            match user.request::<NodeIdResponse>(Method::PUT, "account/node", Some(&body)).await {
                 Err(ClientError::Rejected(rejection)) if rejection.code == "node_id_taken" => {}
                 Err(error) => return Err(error),
                 Ok(node) => {
-                    user.node_number = parse_node_number(&node.node_id)?;
+                    user.node_number = node.node_id;
                     return Ok(user);
                 }
             }
@@ -183,30 +130,39 @@ impl MeshUser {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `node_unknown` if no gateway has received a packet from the radio. Returns
     /// [`ClientError::InvalidResponse`] if the radio has no public key.
-    pub async fn encrypt(&self, to: &str, id: &str, text: &str) -> Result<Value, ClientError> {
-        let radio: RadioResponse = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
+    pub async fn encrypt(
+        &self,
+        to: &str,
+        id: &str,
+        text: &str,
+    ) -> Result<SendRequest, ClientError> {
+        let radio: Radio = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
         let shared = key
             .and_then(|key| self.node_key.shared_key(&key).ok())
             .ok_or(ClientError::InvalidResponse)?;
-        let body = json!({ "count": PACKETS_PER_MESSAGE });
-        let PacketIdsResponse { packet_ids } =
+        let body = json!(PacketIdsRequest { count: PACKETS_PER_MESSAGE });
+        let PacketIds { packet_ids } =
             self.request(Method::POST, "packet-ids", Some(&body)).await?;
         let text = Data::text(text);
-        let encrypt = |packet: &u32| {
-            let payload = shared.encrypt(&text, self.node_number, *packet, rand::random());
-            json!({ "packet_id": packet, "payload": STANDARD.encode(payload) })
+        let encrypt = |packet_id| {
+            let payload = shared.encrypt(&text, self.node_number, packet_id, rand::random());
+            EncryptedPacket { packet_id, payload: STANDARD.encode(payload) }
         };
-        let encrypted: Vec<_> = packet_ids.iter().map(encrypt).collect();
-        Ok(json!({ "target_node_id": to, "message_id": id, "sealed": encrypted }))
+        Ok(SendRequest {
+            target_node_id: to.into(),
+            message_id: Some(id.into()),
+            packets: packet_ids.into_iter().map(encrypt).collect(),
+            ..SendRequest::default()
+        })
     }
 
     /// Sends a message built by [`MeshUser::encrypt`] and returns its delivery state.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
-    pub async fn send(&self, encrypted: &Value) -> Result<String, ClientError> {
-        self.request::<SendResponse>(Method::POST, "messages", Some(encrypted))
+    pub async fn send(&self, encrypted: &SendRequest) -> Result<MessageState, ClientError> {
+        self.request::<SendResponse>(Method::POST, "messages", Some(&json!(encrypted)))
             .await
             .map(|response| response.state)
     }
@@ -224,21 +180,19 @@ impl MeshUser {
         wait: Duration,
     ) -> Result<(Vec<RadioMessage>, u64), ClientError> {
         let path = format!("messages/changes?after={after}&wait={}", wait.as_secs());
-        let changes: ChangesResponse =
+        let changes: RadioMessageChanges =
             self.request_with((Method::GET, None), &path, None, wait).await?;
         let messages = changes.messages.into_iter().map(|message| self.decrypt(message));
         Ok((messages.collect(), changes.after))
     }
 
-    fn decrypt(&self, message: ChangedMessage) -> RadioMessage {
-        let ChangedMessage { message_id, node_id, direction, state, encrypted, text, public_key } =
-            message;
-        let is_inbound = direction == "in";
+    fn decrypt(&self, message: api::RadioMessage) -> RadioMessage {
+        let api::RadioMessage { status, encrypted, text, public_key } = message;
+        let is_inbound = status.direction == Direction::In;
         let decrypt = || {
             let encrypted = encrypted?;
             let key = STANDARD.decode(public_key?).ok()?.try_into().ok()?;
-            let sender =
-                if is_inbound { parse_node_number(&node_id).ok()? } else { self.node_number };
+            let sender = if is_inbound { status.node_id } else { self.node_number };
             let payload = STANDARD.decode(&encrypted.payload).ok()?;
             let shared = self.node_key.shared_key(&key).ok()?;
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
@@ -248,7 +202,8 @@ impl MeshUser {
         // directly, and mark the message as plaintext, because its sender is not authenticated.
         // Decrypt all other messages.
         let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
-        RadioMessage { id: message_id, node_id, is_inbound, state, text, is_plaintext }
+        let (node_id, state) = (status.node_id.to_string(), status.state.to_string());
+        RadioMessage { id: status.message_id, node_id, is_inbound, state, text, is_plaintext }
     }
 
     /// Sends a request to any path of the HTTP API for Meshtastic web users, such as
@@ -310,18 +265,14 @@ impl MeshUser {
         let public = URL_SAFE_NO_PAD.encode(self.account_key.verifying_key().as_bytes());
         let path = format!("/api/v1/mesh/auth/challenge?public_key={public}");
         let body = self.client.call(Method::GET, &path, None, Duration::ZERO).await?;
-        let ChallengeResponse { text, challenge } = parse(&body)?;
+        let SignInChallenge { text, challenge, .. } = parse(&body)?;
         self.client.verify_gateway_name(&text)?;
         let signature = STANDARD.encode(self.account_key.sign(text.as_bytes()).to_bytes());
-        let proof = json!({ "public_key": public, "challenge": challenge, "signature": signature });
+        let proof = json!(SignInRequest { public_key: public, challenge, signature });
         let path = "/api/v1/mesh/auth/token";
         let response = self.client.call(Method::POST, path, Some(&proof), Duration::ZERO).await?;
-        parse::<TokenResponse>(&response).map(|response| ApiKey::from_text(&response.token))
+        parse::<AccessToken>(&response).map(|response| ApiKey::from_text(&response.token))
     }
-}
-
-fn parse_node_number(node_id: &str) -> Result<NodeNum, ClientError> {
-    node_id.parse().map_err(|_| ClientError::InvalidResponse)
 }
 
 /// Derives a key with unsalted HKDF-SHA256 (RFC 5869). See `docs/reference/messages-page.md`.

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::entities::Transaction;
+use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
@@ -15,9 +16,7 @@ use crate::{
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         gateway::gateway_entity,
-        message::{
-            FailureReason, MessageRow, MessageState, PacketContent, RxMetadata, get_message,
-        },
+        message::{MessageRow, PacketContent, RxMetadata, get_message},
         node::{NodeUser, node_entity},
     },
     nodes::{self, radio_delivery::PacketOrigin},

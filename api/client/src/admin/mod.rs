@@ -2,7 +2,7 @@
 
 mod devices;
 pub(crate) mod maintenance;
-pub(crate) mod mesh;
+mod mesh;
 pub(crate) mod mosaic;
 
 use std::time::Duration;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
 };
+use heliograph_mesh_wire::api::OrderStatus;
 
 use super::{
     btcpay::{Invoice, InvoiceStatus},
-    rows::{IsOpen, OPEN_ORDERS_KIND, OrderRow, OrderStatus, open_orders_entity},
+    rows::{IsOpen, OPEN_ORDERS_KIND, OrderRow, open_orders_entity},
 };
 use crate::model::account::{AccountMessage, account_entity};
 

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use heliograph_mesh_wire::api::OrderStatus;
 use heliograph_server::Problem;
 
 use super::{
     order_status,
     routes::BillingService,
-    rows::{OrderStatus, open_orders_entity, order_entity},
+    rows::{open_orders_entity, order_entity},
 };
 
 /// Number of consecutive failed requests to the billing server after which polling of orders stops

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{EntityId, Transaction, TxnError};
-use heliograph_mesh_wire::NodeNum;
+use heliograph_mesh_wire::{NodeNum, api::OrderStatus};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     btcpay::{BtcPayClient, Invoice},
     order_status,
-    rows::{OrderRow, OrderStatus, open_orders_entity, order_entity},
+    rows::{OrderRow, open_orders_entity, order_entity},
 };
 use crate::{
     auth::TokenAuthenticator,

@@ -1,6 +1,7 @@
 //! The stored data of customers' orders for plans.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_mesh_wire::api::OrderStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::plans::Amount;
@@ -11,22 +12,6 @@ pub(crate) const ORDER_KIND: EntityKind = EntityKind(25);
 /// Type id of the one entity that lists the open orders. The cluster regularly asks the billing
 /// server for the status of these orders.
 pub(super) const OPEN_ORDERS_KIND: EntityKind = EntityKind(26);
-
-/// The order's payment status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum OrderStatus {
-    /// The customer has not paid yet, or the payment is not confirmed yet.
-    Open,
-    /// The order is paid, and the ordered plan was granted to the account.
-    Paid,
-    /// The order ended without a payment: it expired, or its payment was never confirmed.
-    #[serde(rename = "over")]
-    Closed,
-    /// The payment was partial, late or did not match the order. An operator must review it.
-    #[serde(rename = "odd")]
-    NeedsReview,
-}
 
 /// A stored order for a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

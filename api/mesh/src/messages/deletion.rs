@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
 use super::conversations;
 use crate::model::{
     account::{AccountMessage, AccountRow},
-    message::{MessageIdRow, MessageRow, MessageState, change_key, message_key},
+    message::{MessageIdRow, MessageRow, change_key, message_key},
 };
 
 /// Maximum number of messages that one transaction deletes. Deleting a message takes 5 operations

@@ -14,9 +14,8 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::{
-    conversations, deletion,
-    json::{inbound_message_json, message_json},
-    send_and_receive,
+    conversations, deletion, send_and_receive,
+    views::{inbound_message, radio_message},
 };
 use crate::{
     auth::{TokenAuthenticator, VerifiedToken, revocation},
@@ -74,7 +73,7 @@ impl FeedService {
         let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
         let messages = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
         let last = messages.last().map_or(after, |(_, row)| row.change_seq);
-        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        let messages: Vec<_> = messages.iter().map(radio_message).collect();
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
     }
 
@@ -95,7 +94,7 @@ impl FeedService {
             let changed = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
             after = last.change_seq;
-            messages.extend(changed.iter().filter_map(inbound_message_json));
+            messages.extend(changed.iter().filter_map(inbound_message));
         }
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": after })))
     }
@@ -137,8 +136,8 @@ impl FeedService {
                 let messages =
                     wait_for_changes(&cluster, &token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
-                let event = |(id, row): &(String, MessageRow)| {
-                    format!("id: {}\ndata: {}\n\n", row.change_seq, message_json(id, row))
+                let event = |entry: &(String, MessageRow)| {
+                    format!("id: {}\ndata: {}\n\n", entry.1.change_seq, json!(radio_message(entry)))
                 };
                 let events: String = messages.iter().map(event).collect();
                 let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
@@ -155,8 +154,8 @@ impl FeedService {
         let account_name = self.auth.authorize(ctx).await?;
         let conversations =
             self.cluster.read(&account_entity(&account_name), conversations::list_recent).await?;
-        let to_json = |(messages, (id, last)): &conversations::ConversationSummary| -> Value {
-            json!({ "node_id": NodeNum(last.node), "messages": messages, "last": message_json(id, last) })
+        let to_json = |(messages, last): &conversations::ConversationSummary| -> Value {
+            json!({ "node_id": NodeNum(last.1.node), "messages": messages, "last": radio_message(last) })
         };
         let conversations: Vec<_> = conversations.iter().map(to_json).collect();
         Ok(json_response(StatusCode::OK, &json!({ "conversations": conversations })))
@@ -178,7 +177,7 @@ impl FeedService {
         // that fetches the next page.
         let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
         let before = oldest.map(|(_, row)| row.created_seq);
-        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        let messages: Vec<_> = messages.iter().map(radio_message).collect();
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "before": before })))
     }
 

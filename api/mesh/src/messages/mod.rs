@@ -6,10 +6,10 @@
 mod conversations;
 pub(crate) mod deletion;
 mod feed_routes;
-mod json;
 mod routes;
 pub(crate) mod send_and_receive;
+mod views;
 
 pub(crate) use feed_routes::FeedService;
-pub(crate) use json::message_metadata_json;
 pub(crate) use routes::MessageService;
+pub(crate) use views::message_status;

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES};
+use heliograph_mesh_wire::{
+    DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES,
+    api::{FailureReason, MessageState},
+};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -12,8 +15,8 @@ use tokio::time::Instant;
 
 use super::{
     deletion::{self, DeleteOutcome},
-    json::{message_json, message_metadata_json},
     send_and_receive::{self, SendError, SendRequest},
+    views::{message_status, radio_message},
 };
 use crate::{
     auth::{AccountResolver, TokenAuthenticator},
@@ -21,9 +24,7 @@ use crate::{
     codes,
     model::{
         account::account_entity,
-        message::{
-            FailureReason, MAX_MESSAGES, MessageRow, MessageState, PacketContent, get_message,
-        },
+        message::{MAX_MESSAGES, MessageRow, PacketContent, get_message},
     },
     plans::{PlanCatalog, QuotaError},
     request::{decode_base64, invalid_field, parse_node_id},
@@ -265,7 +266,7 @@ impl MessageService {
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.auth.authorize(ctx).await?;
         let (id, row) = self.message_from_path(&account_name, ctx).await?;
-        Ok(json_response(StatusCode::OK, &message_json(&id, &row)))
+        Ok(json_response(StatusCode::OK, &radio_message(&(id, row))))
     }
 
     /// Handles `DELETE messages/{message}`: deletes a message unless it is still queued.
@@ -296,7 +297,7 @@ impl MessageService {
             .resolve_account_or_subject(ctx.path_param("account").unwrap_or_default())
             .await?;
         let (id, row) = self.message_from_path(&account_name, ctx).await?;
-        Ok(json_response(StatusCode::OK, &message_metadata_json(&id, &row)))
+        Ok(json_response(StatusCode::OK, &message_status(&id, &row)))
     }
 
     async fn message_from_path(

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
+use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 use super::conversations;
@@ -11,8 +12,8 @@ use crate::{
         account::{AccountMessage, AccountRow, VirtualNode},
         blocklist::is_blocked,
         message::{
-            FailureReason, InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, MessageState,
-            PacketContent, RxMetadata, change_key, message_key,
+            InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, RxMetadata,
+            change_key, message_key,
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
     },

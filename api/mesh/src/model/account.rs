@@ -4,12 +4,10 @@ use heliograph_cluster_api::{
     Env,
     entities::{EntityId, EntityKind, Row},
 };
+use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    grant::{PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant},
-    message::{FailureReason, MessageState},
-};
+use super::grant::{PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant};
 
 /// Entity kind of accounts. The entity key is the account name: the sign-in public key in URL-safe
 /// Base64.

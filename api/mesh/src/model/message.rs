@@ -7,6 +7,7 @@
 use std::fmt;
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of messages stored per account.
@@ -53,78 +54,6 @@ impl fmt::Debug for PacketContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PacketContent({:08x}, …)", self.packet_id)
     }
-}
-
-/// Delivery state of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub(crate) enum MessageState {
-    /// The message is synced to disk on a majority of replicas.
-    Pending,
-    /// The relay knows the target radio, and the message waits for a gateway to transmit it.
-    Queued,
-    /// A gateway has accepted the message for transmission.
-    Transmitted,
-    /// The radio has acknowledged the message.
-    Delivered,
-    /// The message was not delivered, as far as the relay knows.
-    Failed,
-    /// The message was received from a radio.
-    Received,
-}
-
-impl MessageState {
-    /// Returns the state's name as used in webhook event types.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Queued => "queued",
-            Self::Transmitted => "transmitted",
-            Self::Delivered => "delivered",
-            Self::Failed => "failed",
-            Self::Received => "received",
-        }
-    }
-
-    /// Returns which party reported the state: the relay, a gateway or the radio.
-    pub(crate) fn evidence(self) -> &'static str {
-        match self {
-            Self::Pending | Self::Queued | Self::Failed => "relay",
-            Self::Transmitted | Self::Received => "gateway",
-            Self::Delivered => "radio",
-        }
-    }
-}
-
-/// The reason why delivery failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum FailureReason {
-    /// No gateway has ever received a packet from the target radio.
-    UnknownNode,
-    /// The target radio has already received the maximum number of messages from web users in the
-    /// last hour.
-    NodeBusy,
-    /// The radio has the maximum number of pending messages.
-    NodeFull,
-    /// Another pending message uses the same packet id.
-    PacketUsed,
-    /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
-    #[serde(rename = "must_be_sealed")]
-    EncryptionRequired,
-    /// The radio has blocked the sender.
-    Blocked,
-    /// The message expired before any gateway accepted it for transmission.
-    NoGateway,
-    /// The message was transmitted, but the radio never acknowledged it.
-    NoAcknowledgement,
-    /// The radio does not have the sender's public key.
-    KeyUnknown,
-    /// The radio could not decrypt the message.
-    NotReadable,
-    /// A radio reported a delivery error that has no variant of its own in this enum.
-    #[serde(rename = "refused")]
-    Rejected,
 }
 
 /// Reception details of a packet.

@@ -1,13 +1,13 @@
 //! Applies the STOP and START commands with which radio users block and unblock web users.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::api::FailureReason;
 
 use super::radio_delivery::{abandon_delivery, is_sender_blocked};
 use crate::model::{
     blocklist::{
         ALL_WEB_USERS, AUTHENTICATED_BLOCKS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES,
     },
-    message::FailureReason,
     node::{DeliveryPhase, NodeRow, list_deliveries},
 };
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
+use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
 use super::gateway_selection::{assign_next_gateway, send_job};
@@ -17,7 +18,7 @@ use crate::{
         account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
         blocklist::{BLOCKED_NODES, is_blocked},
         gateway::{GatewayMessage, gateway_entity},
-        message::{FailureReason, MessageState, RxMetadata},
+        message::RxMetadata,
         node::{
             DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeMessage,
             NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries, store_delivery,

@@ -7,12 +7,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_egress::{EgressClient, RequestLimits};
+use heliograph_mesh_wire::api::WebhookEvent;
 use heliograph_tasks::Supervisor;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use metrics::counter;
 use ring::hmac;
-use serde_json::json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     cluster::{ClusterClient, ClusterError},
     lease,
-    messages::message_metadata_json,
+    messages::message_status,
     metrics::WEBHOOK_DELIVERIES,
     model::{account::account_entity, message::MessageRow},
     plans::PlanCatalog,
@@ -153,19 +153,15 @@ impl WebhookDispatcher {
         row: &MessageRow,
     ) -> DeliveryOutcome {
         let now_ms = self.cluster.now_ms();
-        let body = json!({
-            "type": format!("message.{}", row.state().as_str()),
-            "timestamp": humantime::format_rfc3339_millis(
-                std::time::UNIX_EPOCH + Duration::from_millis(now_ms),
-            ).to_string(),
-            "data": message_metadata_json(message_id, row),
-        });
-        let request = signed_request(
-            webhook,
-            &format!("{id}_{}", row.change_seq),
-            now_ms / 1000,
-            body.to_string(),
-        );
+        let now = std::time::UNIX_EPOCH + Duration::from_millis(now_ms);
+        let event = WebhookEvent {
+            kind: format!("message.{}", row.state()).to_lowercase(),
+            timestamp: humantime::format_rfc3339_millis(now).to_string(),
+            data: message_status(message_id, row),
+        };
+        let body = serde_json::to_string(&event).expect("a webhook event serializes to JSON");
+        let request =
+            signed_request(webhook, &format!("{id}_{}", row.change_seq), now_ms / 1000, body);
         let result = match request {
             Ok(request) => self.egress.send(request, REQUEST_LIMITS).await,
             // This is unexpected, because the URL was validated when the webhook was added.

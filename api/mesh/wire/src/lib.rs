@@ -9,6 +9,7 @@
 //! - `hops`: changes the hop limit of an encoded envelope.
 //! - `stream`: the serial and TCP protocol between a radio and an application.
 //! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
+//! - `api`: the requests and responses of the relay's HTTP API.
 //!
 //! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
 //!
@@ -32,6 +33,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+pub mod api;
 mod channel;
 mod hops;
 mod messages;

@@ -3,13 +3,16 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Lowest assignable node number. Smaller numbers are reserved.
 const MIN_UNICAST: u32 = 4;
 
 /// A Meshtastic node number. Its text and JSON form looks like `!a1b2c3d4`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schema(as = MeshNodeId, value_type = String, format = "node-id", example = "!a1b2c3d4")]
+#[schema(min_length = 9, max_length = 9)]
 pub struct NodeNum(pub u32);
 
 impl NodeNum {

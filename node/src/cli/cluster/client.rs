@@ -12,9 +12,8 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
     AdminClient, AdminDeviceInfo, AuditEntry, BanOutcome, BlocklistEntry, ClientConfig,
-    ClientError, DeviceList, GatewayCredentials, GatewayInfo, ImportOutcome, Invitation,
-    MeshMessageInfo, ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage,
-    NodeChange, OrderInfo, Outcome, TakeoverRequest, UnapprovedRecord, WebhookInfo,
+    ClientError, DeviceList, ImportOutcome, Invitation, ModerationLogEntry, MosaicSelector,
+    MosaicUsagePage, MosaicUserPage, NodeChange, Outcome, TakeoverRequest, UnapprovedRecord,
 };
 use heliograph_cluster_api::{
     Quota, Setting,
@@ -22,6 +21,9 @@ use heliograph_cluster_api::{
         BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,
         NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
     },
+};
+use heliograph_mesh_wire::api::{
+    FailingWebhookList, GatewayCredentials, GatewayList, MessageStatus, OrderList,
 };
 
 use super::args::AdminArgs;
@@ -148,17 +150,17 @@ impl ClusterClient {
     }
 
     /// Lists the orders for subscription plans whose payment is incomplete or too high.
-    pub(crate) async fn orders(&self) -> Result<Vec<OrderInfo>, ExitError> {
+    pub(crate) async fn orders(&self) -> Result<OrderList, ExitError> {
         self.call(can_retry_idempotent, async |client| client.orders().await).await
     }
 
     /// Lists webhooks whose deliveries are failing.
-    pub(crate) async fn failing_webhooks(&self) -> Result<Vec<WebhookInfo>, ExitError> {
+    pub(crate) async fn failing_webhooks(&self) -> Result<FailingWebhookList, ExitError> {
         self.call(can_retry_idempotent, async |client| client.failing_webhooks().await).await
     }
 
     /// Lists the Meshtastic gateways.
-    pub(crate) async fn gateways(&self) -> Result<Vec<GatewayInfo>, ExitError> {
+    pub(crate) async fn gateways(&self) -> Result<GatewayList, ExitError> {
         self.call(can_retry_idempotent, async |client| client.gateways().await).await
     }
 
@@ -182,7 +184,7 @@ impl ClusterClient {
         &self,
         name: &str,
         id: &str,
-    ) -> Result<MeshMessageInfo, ExitError> {
+    ) -> Result<MessageStatus, ExitError> {
         self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
     }
 

@@ -2,7 +2,7 @@
 
 mod args;
 
-use heliograph_client::GatewayCredentials;
+use heliograph_mesh_wire::api::GatewayCredentials;
 use serde_json::json;
 
 pub(crate) use args::MeshArgs;
@@ -94,7 +94,7 @@ fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
     let (on, tls) = ("true".to_owned(), access.tls.to_string());
     [
         ("mqtt.address", format!("{host}:{}", access.port)),
-        ("mqtt.username", access.node_id.clone()),
+        ("mqtt.username", access.node_id.to_string()),
         ("mqtt.password", access.password.clone()),
         ("mqtt.tls_enabled", tls),
         ("mqtt.encryption_enabled", on.clone()),
@@ -112,12 +112,12 @@ fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
 }
 
 async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
-    let gateways = ClusterClient::from_args(&args.admin)?.gateways().await?;
+    let list = ClusterClient::from_args(&args.admin)?.gateways().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "gateways": gateways }));
+        outln!("{}", json!(list));
         return Ok(());
     }
-    if gateways.is_empty() {
+    if list.gateways.is_empty() {
         outln!("no gateway has connected yet: add one with `heliograph mesh gateway add`");
         return Ok(());
     }
@@ -131,7 +131,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         "AIRTIME/H"
     );
     let now = clock::since_epoch().as_secs();
-    for gateway in &gateways {
+    for gateway in &list.gateways {
         let since = format_duration(now.saturating_sub(gateway.signed_in));
         let since = format!("{since} ago");
         let oldest_wait =
@@ -148,44 +148,44 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
 }
 
 async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
-    let orders = ClusterClient::from_args(&args.admin)?.orders().await?;
+    let list = ClusterClient::from_args(&args.admin)?.orders().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "orders": orders }));
+        outln!("{}", json!(list));
         return Ok(());
     }
-    if orders.is_empty() {
+    if list.orders.is_empty() {
         outln!("all orders are settled");
         return Ok(());
     }
     outln!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
     let now = clock::since_epoch().as_secs();
-    for order in &orders {
+    for order in &list.orders {
         let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
-        let amount = format!("{} {}", order.amount, order.currency);
+        let amount = format!("{} {}", order.summary.amount, order.summary.currency);
         let invoice = order.invoice_id.as_deref().unwrap_or("–");
         let note = if order.is_overpaid { "  overpaid" } else { "" };
         outln!(
             "{:<32}  {:<5}  {created:<12}  {amount:>15}  {invoice}{note}",
-            order.order_id,
-            order.state
+            order.summary.order_id,
+            order.summary.state
         );
     }
     Ok(())
 }
 
 async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
-    let webhooks = ClusterClient::from_args(&args.admin)?.failing_webhooks().await?;
+    let list = ClusterClient::from_args(&args.admin)?.failing_webhooks().await?;
     if args.admin.output == OutputFormat::Json {
-        outln!("{}", json!({ "webhooks": webhooks }));
+        outln!("{}", json!(list));
         return Ok(());
     }
-    if webhooks.is_empty() {
+    if list.webhooks.is_empty() {
         outln!("no failing webhooks");
         return Ok(());
     }
     outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY");
     let now = clock::since_epoch().as_secs();
-    for webhook in &webhooks {
+    for webhook in &list.webhooks {
         let next =
             webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
         let next = next.unwrap_or_else(|| "off".to_owned());
@@ -236,7 +236,7 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
     if let Some(reason) = &message.reason {
         outln!("reason: {reason}");
     }
-    if message.is_late {
+    if message.is_delayed {
         outln!("no gateway is available for this message: see `heliograph mesh gateway list`");
     }
     Ok(())

@@ -1,0 +1,154 @@
+//! The admin API for gateways, plans, orders and webhooks.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::billing::{OrderSummary, default_months};
+use crate::NodeNum;
+
+/// The response to a command that has no other result.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "outcome", rename_all = "lowercase")]
+#[schema(as = MeshOutcome)]
+pub enum Outcome {
+    /// The command was carried out.
+    Done,
+}
+
+/// The MQTT credentials and settings to enter on a gateway.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub struct GatewayCredentials {
+    /// The id of the gateway, which is also its MQTT user name.
+    pub node_id: NodeNum,
+    /// The MQTT password. It is returned only once.
+    pub password: String,
+    /// The MQTT host, or null if the cluster has no public URL.
+    #[schema(required, example = "relay.example.org")]
+    pub host: Option<String>,
+    /// The MQTT port of the cluster node that handled the request.
+    #[schema(example = 8883)]
+    pub port: u16,
+    /// Whether the MQTT port uses TLS.
+    pub tls: bool,
+    /// The name that the gateway's primary channel must have.
+    #[schema(example = "LongFast")]
+    pub channel: String,
+}
+
+/// The status of a gateway that has logged in.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GatewayInfo {
+    /// The id of the gateway.
+    pub node_id: NodeNum,
+    /// When the gateway last logged in, in Unix seconds.
+    pub signed_in: u64,
+    /// Number of messages that wait for the gateway to transmit them.
+    pub waiting: usize,
+    /// When the oldest waiting message was queued, in Unix seconds.
+    #[schema(required)]
+    pub waiting_since: Option<u64>,
+    /// Number of radios in range of the gateway.
+    #[serde(rename = "neighbours")]
+    pub neighbors: usize,
+    /// Time that the gateway spent transmitting the relay's packets in the last hour, in seconds.
+    #[serde(default)]
+    pub airtime_seconds: u64,
+    /// Whether an operator has paused the gateway's transmissions.
+    pub is_paused: bool,
+}
+
+/// The gateways that have logged in.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GatewayList {
+    /// The gateways, sorted by id.
+    pub gateways: Vec<GatewayInfo>,
+}
+
+/// A request to pause or resume a gateway's transmissions.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GatewayPauseRequest {
+    /// True to pause, false to resume.
+    pub is_paused: bool,
+}
+
+/// A request to give an account a plan, or to extend its plan.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GrantRequest {
+    /// The account id that the web app displays, or the `sub` claim of an external token.
+    #[schema(example = "!a1b2c3d4")]
+    pub account: String,
+    /// The name of a plan in `mesh.plans`.
+    #[schema(example = "plus")]
+    pub plan: String,
+    /// Number of months to grant. A month is 30 days.
+    #[serde(default = "default_months")]
+    #[schema(minimum = 1, maximum = 120, default = 1)]
+    pub months: u32,
+}
+
+/// An account's plan after a grant.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GrantResponse {
+    /// The name of the plan.
+    pub plan: String,
+    /// When the plan expires, in Unix seconds.
+    pub until: u64,
+}
+
+/// A request to add messages back to an account's monthly quota.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RefundRequest {
+    /// The account id that the web app displays, or the `sub` claim of an external token.
+    #[schema(example = "!a1b2c3d4")]
+    pub account: String,
+    /// Number of messages to refund.
+    #[schema(example = 1)]
+    pub messages: u32,
+}
+
+/// An order whose payment is incomplete or too high.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct OrderInfo {
+    /// The plan, price and status.
+    #[serde(flatten)]
+    pub summary: OrderSummary,
+    /// The id of the invoice on the billing server, or null if the order has no invoice yet.
+    #[schema(required)]
+    pub invoice_id: Option<String>,
+    /// Whether the customer paid more than the price.
+    pub is_overpaid: bool,
+    /// When the order was created, in Unix seconds.
+    #[serde(rename = "made")]
+    pub created: u64,
+}
+
+/// The orders whose payment is incomplete or too high.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct OrderList {
+    /// At most 10,000 orders, sorted by id.
+    pub orders: Vec<OrderInfo>,
+}
+
+/// A webhook whose deliveries are failing.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FailingWebhook {
+    /// The id of the webhook.
+    pub webhook_id: String,
+    /// The name of the account that owns the webhook.
+    pub account: String,
+    /// The host in the webhook's URL. The rest of the URL may contain a secret and is not shown.
+    #[schema(required, example = "customer.example")]
+    pub host: Option<String>,
+    /// Number of failed attempts to deliver the oldest undelivered event.
+    pub failures: u32,
+    /// The time of the next attempt, in Unix seconds. Null if the webhook is disabled.
+    #[schema(required)]
+    pub next: Option<u64>,
+}
+
+/// The webhooks whose deliveries are failing.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FailingWebhookList {
+    /// The webhooks.
+    pub webhooks: Vec<FailingWebhook>,
+}
