@@ -18,9 +18,8 @@ use crate::model::account::{AccountMessage, account_entity};
 /// creation. This is long enough because BTCPay monitors an invoice for only a day, and manual
 /// corrections usually follow soon after.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Maximum number of open orders whose status is fetched from the billing server. Any further
-/// orders are polled only after others are paid or closed.
-const MAX_OPEN_ORDERS: usize = 10_000;
+/// Maximum number of open orders that are listed at once. Their ids take about 350 KB.
+pub(super) const MAX_LISTED_ORDERS: usize = 10_000;
 
 /// Returns the order status that an invoice implies. A settled invoice counts as paid only if its
 /// order id, amount and currency match.
@@ -122,10 +121,17 @@ pub(super) fn update_status(
     Ok(status)
 }
 
-/// Returns the ids of the orders that are still polled.
-pub(super) fn list_open_orders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
-    let entries = txn.scan::<IsOpen>("", "g", MAX_OPEN_ORDERS)?;
-    Ok(entries.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
+/// Returns the sorted ids of the orders that are still polled. If there are too many, returns the
+/// ids that follow `cursor`, and continues from the start of the list if it reaches the end.
+pub(super) fn list_open_orders(
+    txn: &mut Transaction<'_>,
+    cursor: &str,
+) -> Result<Vec<String>, TxnError> {
+    let next = format!("{cursor}\0");
+    let later = txn.scan::<IsOpen>(&next, "g", MAX_LISTED_ORDERS)?;
+    let earlier = txn.scan::<IsOpen>("", &next, MAX_LISTED_ORDERS - later.len())?;
+    let entries = earlier.iter().chain(&later);
+    Ok(entries.map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }
 
 /// Maintains the list of open orders from the messages that orders send.

@@ -6,11 +6,7 @@ use std::collections::BTreeSet;
 use heliograph_mesh_wire::api::OrderStatus;
 use heliograph_server::Problem;
 
-use super::{
-    order_status,
-    routes::BillingService,
-    rows::{open_orders_entity, order_entity},
-};
+use super::{order_status::MAX_LISTED_ORDERS, routes::BillingService, rows::order_entity};
 
 /// Number of consecutive failed requests to the billing server after which polling of orders stops
 /// until the next round. The server is then probably down. Each further request could take 10 s,
@@ -32,11 +28,10 @@ pub(crate) struct OrderReconciler {
 }
 
 impl OrderReconciler {
-    /// Polls the billing server for all open orders. Returns the number that need an operator's
-    /// review.
+    /// Polls the billing server for the next [`MAX_LISTED_ORDERS`] open orders. Returns the number
+    /// of orders that need an operator's review.
     pub(crate) async fn run_round(&mut self, billing: &BillingService) -> Result<usize, Problem> {
-        let ids =
-            billing.cluster.read(&open_orders_entity(), order_status::list_open_orders).await?;
+        let ids = billing.open_order_ids(&self.cursor).await?;
         let (mut failed, mut last_error) = (0_u32, None);
         for id in self.start_round(ids) {
             let Some(entity) = order_entity(&id) else { continue };
@@ -63,8 +58,15 @@ impl OrderReconciler {
     /// round stopped.
     fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
         self.consecutive_failures = 0;
-        self.needs_review.retain(|id| ids.binary_search(id).is_ok());
         let resume_at = ids.partition_point(|id| *id <= self.cursor);
+        // Forget the orders that are no longer open. If the list is cut off, nothing is known about
+        // the orders that come after its last one in polling order.
+        let last =
+            (ids.len() == MAX_LISTED_ORDERS).then(|| &ids[(resume_at + ids.len() - 1) % ids.len()]);
+        let position = |id: &String| (*id <= self.cursor, id.clone());
+        self.needs_review.retain(|id| {
+            ids.binary_search(id).is_ok() || last.is_some_and(|last| position(id) > position(last))
+        });
         ids.rotate_left(resume_at);
         ids
     }
@@ -113,6 +115,16 @@ mod tests {
         assert_eq!(run_round(&mut reconciler, "abcdefg", |_| None), "fgabc");
         let only_g_succeeds = |id: &str| (id == "g").then_some(OrderStatus::Open);
         assert_eq!(run_round(&mut reconciler, "abcdefg", only_g_succeeds), "defgabc");
+    }
+
+    #[test]
+    fn order_beyond_listed_orders_still_needs_review() {
+        let needs_review = BTreeSet::from(["a", "c", "e"].map(String::from));
+        let mut reconciler =
+            OrderReconciler { cursor: "b".into(), needs_review, ..Default::default() };
+        reconciler
+            .start_round((0..MAX_LISTED_ORDERS).map(|index| format!("d{index:05}")).collect());
+        assert_eq!(reconciler.needs_review, BTreeSet::from(["a", "e"].map(String::from)));
     }
 
     #[test]

@@ -271,6 +271,13 @@ impl BillingService {
         Ok(self.cluster.transact(entity, update).await?)
     }
 
+    /// Returns the ids of the open orders. See [`order_status::list_open_orders`] for `cursor`.
+    pub(super) async fn open_order_ids(&self, cursor: &str) -> Result<Vec<String>, Problem> {
+        let list = |txn: &mut Transaction<'_>| order_status::list_open_orders(txn, cursor);
+        let entities = self.cluster.entities.for_large_entities();
+        Ok(entities.read(&open_orders_entity(), self.cluster.deadline(), list).await?)
+    }
+
     /// Handles the admin route `GET orders`: lists unsettled and overpaid orders.
     pub(crate) async fn list_orders(
         &self,
@@ -278,12 +285,7 @@ impl BillingService {
     ) -> Result<HttpResponse, Problem> {
         let deadline = self.cluster.deadline();
         let mut orders = Vec::new();
-        for id in self
-            .cluster
-            .entities
-            .read(&open_orders_entity(), deadline, order_status::list_open_orders)
-            .await?
-        {
+        for id in self.open_order_ids("").await? {
             let Some(entity) = order_entity(&id) else { continue };
             let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
             let order = self.cluster.entities.read(&entity, deadline, read).await?;

@@ -8,6 +8,10 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{EntityId, EntityKind, Row, Transaction, TxnError},
+};
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed, start};
 use heliograph_testkit::eventually;
@@ -16,6 +20,7 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use ring::hmac;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -123,6 +128,10 @@ fn handle_request(
 }
 
 async fn setup() -> (FakeBtcPay, MeshTestNode, TestUser) {
+    setup_on(&fake_cluster()).await
+}
+
+async fn setup_on(cluster: &Cluster) -> (FakeBtcPay, MeshTestNode, TestUser) {
     let server = FakeBtcPay::start().await;
     let plan = |name: &str, messages, price: Option<&str>| Plan {
         name: name.into(),
@@ -139,7 +148,7 @@ async fn setup() -> (FakeBtcPay, MeshTestNode, TestUser) {
     };
     let plans = vec![plan("free", 0, None), plan("wanderer", 50, Some("4.99"))];
     let config = MeshConfig { plans, billing: Some(billing), ..MeshConfig::new(free_addr()) };
-    let node = MeshTestNode::start_with(&fake_cluster(), config);
+    let node = MeshTestNode::start_with(cluster, config);
     let user = TestUser::sign_in(node.client_addr, 1).await;
     (server, node, user)
 }
@@ -220,6 +229,42 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
         current_plan(&user).await == ("wanderer".into(), 1)
     })
     .await;
+}
+
+#[tokio::test]
+async fn reconciler_reaches_order_behind_10_000_open_orders() {
+    #[derive(Serialize, Deserialize)]
+    struct IsOpen(bool);
+    impl Row for IsOpen {}
+
+    // Fill the list of open orders with ids that sort before the real order's random id.
+    let cluster = fake_cluster();
+    let open_orders = EntityId::new(EntityKind(26), "all").unwrap();
+    for batch in 0..20 {
+        let fill = |txn: &mut Transaction<'_>| {
+            (0..500).for_each(|index| txn.put(format!("{batch:016x}{index:016x}"), &IsOpen(true)));
+            Ok::<_, TxnError>(())
+        };
+        let key = cluster.entities.new_idempotency_key();
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+        cluster.entities.transact(&open_orders, key, deadline, fill).await.unwrap();
+    }
+    let (server, _node, user) = setup_on(&cluster).await;
+    assert_eq!(buy(&user, 1).await.0, 201);
+    server.update_invoice(0, &json!({ "status": "Settled" }));
+    // Two rounds of polling are needed. Allow more, because a clock jump can time out a request.
+    for _ in 0..10 {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(60)).await;
+        tokio::time::resume();
+        for _ in 0..20 {
+            if current_plan(&user).await.0 == "wanderer" {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    panic!("the paid order was never polled");
 }
 
 #[tokio::test]
