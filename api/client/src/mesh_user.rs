@@ -24,9 +24,12 @@ use http::{HeaderValue, Method};
 use parking_lot::Mutex;
 use ring::hkdf;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::{Client, ClientError, rest::parse};
+use crate::{
+    Client, ClientError,
+    rest::{parse, to_json},
+};
 
 /// Maximum number of keys to try when creating a web user's Meshtastic identity. Each key
 /// determines a Meshtastic node number, which may already be taken. With 65,000 numbers in use,
@@ -105,7 +108,7 @@ impl MeshUser {
             if existing.public_key.as_ref().is_some_and(|existing| *existing != public) {
                 continue;
             }
-            let body = json!(VirtualNodeRequest { public_key: public, name: name.into() });
+            let body = to_json(&VirtualNodeRequest { public_key: public, name: name.into() });
             match user.request::<NodeIdResponse>(Method::PUT, "account/node", Some(&body)).await {
                 Err(ClientError::Rejected(rejection)) if rejection.code == "node_id_taken" => {}
                 Err(error) => return Err(error),
@@ -141,7 +144,7 @@ impl MeshUser {
         let shared = key
             .and_then(|key| self.node_key.shared_key(&key).ok())
             .ok_or(ClientError::InvalidResponse)?;
-        let body = json!(PacketIdsRequest { count: PACKETS_PER_MESSAGE });
+        let body = to_json(&PacketIdsRequest { count: PACKETS_PER_MESSAGE });
         let PacketIds { packet_ids } =
             self.request(Method::POST, "packet-ids", Some(&body)).await?;
         let text = Data::text(text);
@@ -162,7 +165,7 @@ impl MeshUser {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn send(&self, encrypted: &SendRequest) -> Result<MessageState, ClientError> {
-        self.request::<SendResponse>(Method::POST, "messages", Some(&json!(encrypted)))
+        self.request::<SendResponse>(Method::POST, "messages", Some(&to_json(encrypted)))
             .await
             .map(|response| response.state)
     }
@@ -268,7 +271,7 @@ impl MeshUser {
         let SignInChallenge { text, challenge, .. } = parse(&body)?;
         self.client.verify_gateway_name(&text)?;
         let signature = STANDARD.encode(self.account_key.sign(text.as_bytes()).to_bytes());
-        let proof = json!(SignInRequest { public_key: public, challenge, signature });
+        let proof = to_json(&SignInRequest { public_key: public, challenge, signature });
         let path = "/api/v1/mesh/auth/token";
         let response = self.client.call(Method::POST, path, Some(&proof), Duration::ZERO).await?;
         parse::<AccessToken>(&response).map(|response| ApiKey::from_text(&response.token))

@@ -2,69 +2,80 @@
 
 use std::sync::Arc;
 
+use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::json;
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{BlockedRadios, NodeIdRequest, NodeIdResponse},
+};
+use heliograph_server::{Json, Problem};
 
 use crate::{
-    auth::TokenAuthenticator,
+    auth::VerifiedToken,
     cluster::ClusterClient,
     codes,
     model::{
         account::account_entity,
         blocklist::{BLOCKED_NODES, MAX_BLOCKED_NODES},
     },
-    request::{NodeIdRequest, parse_node_id},
+    request::{BodyProblems, NodePath, parse_node_id},
 };
 
-/// Manages the radios that an account has blocked.
-pub(crate) struct BlocklistService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) auth: Arc<TokenAuthenticator>,
+/// Lists the radios that the account has blocked.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/blocks", tag = "Mesh", operation_id = "list_blocks",
+    responses((status = 200, description = "The blocked radios", body = BlockedRadios)),
+)]
+pub(crate) async fn list_blocks(
+    State(cluster): State<Arc<ClusterClient>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<BlockedRadios>, Problem> {
+    let read = |txn: &mut Transaction<'_>| BLOCKED_NODES.list(txn);
+    let blocked = cluster.read(&account_entity(&token.account), read).await?;
+    let nodes = blocked.into_iter().map(NodeNum).collect();
+    Ok(Json(BlockedRadios { nodes }))
 }
 
-impl BlocklistService {
-    /// Handles `GET blocks`: lists the radios that the account has blocked.
-    pub(crate) async fn list_blocks(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let read = |txn: &mut Transaction<'_>| BLOCKED_NODES.list(txn);
-        let blocked = self.cluster.read(&account_entity(&account_name), read).await?;
-        let nodes: Vec<_> = blocked.into_iter().map(NodeNum).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "nodes": nodes })))
+/// Blocks messages to and from a radio.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/blocks", tag = "Mesh", operation_id = "block_radio",
+    request_body = NodeIdRequest,
+    responses(
+        (status = 200, description = "The radio is blocked", body = NodeIdResponse),
+        BodyProblems, codes::TOO_MANY_BLOCKS,
+    ),
+)]
+pub(crate) async fn block_node(
+    State(cluster): State<Arc<ClusterClient>>,
+    Extension(token): Extension<VerifiedToken>,
+    Json(NodeIdRequest { node_id }): Json<NodeIdRequest>,
+) -> Result<Json<NodeIdResponse>, Problem> {
+    let node = parse_node_id("node_id", &node_id)?;
+    let add = |txn: &mut Transaction<'_>| BLOCKED_NODES.insert(txn, node, MAX_BLOCKED_NODES);
+    match cluster.transact(&account_entity(&token.account), add).await? {
+        true => Ok(Json(NodeIdResponse { node_id: NodeNum(node) })),
+        false => Err(codes::TOO_MANY_BLOCKS.into()),
     }
+}
 
-    /// Handles `POST blocks`: blocks messages to and from a radio.
-    pub(crate) async fn block_node(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let NodeIdRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
-        let node = parse_node_id("node_id", &node_id)?;
-        let add = |txn: &mut Transaction<'_>| BLOCKED_NODES.insert(txn, node, MAX_BLOCKED_NODES);
-        match self.cluster.transact(&account_entity(&account_name), add).await? {
-            true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
-            false => Err(codes::TOO_MANY_BLOCKS.into()),
-        }
-    }
-
-    /// Handles `DELETE blocks/{node}`: unblocks a radio.
-    pub(crate) async fn unblock_node(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
-        let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            BLOCKED_NODES.remove(txn, node);
-            Ok(())
-        };
-        self.cluster.transact(&account_entity(&account_name), remove).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
-    }
+/// Unblocks a radio.
+#[utoipa::path(
+    delete, path = "/api/v1/mesh/blocks/{node_id}", tag = "Mesh", operation_id = "unblock_radio",
+    params(NodePath),
+    responses(
+        (status = 200, description = "The radio is no longer blocked", body = NodeIdResponse),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn unblock_node(
+    State(cluster): State<Arc<ClusterClient>>,
+    Extension(token): Extension<VerifiedToken>,
+    NodePath(node): NodePath,
+) -> Result<Json<NodeIdResponse>, Problem> {
+    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        BLOCKED_NODES.remove(txn, node);
+        Ok(())
+    };
+    cluster.transact(&account_entity(&token.account), remove).await?;
+    Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }

@@ -1,6 +1,7 @@
 //! Error codes of the mesh API, including the codes that all frontends share.
 
-pub(crate) use heliograph_server::codes::*;
+// Invalid headers get the shared `validation_failed` code, whose status is 400 instead of 422.
+pub(crate) use heliograph_server::codes::{VALIDATION_FAILED as INVALID_HEADER, *};
 
 heliograph_server::codes! {
     /// The request is well-formed JSON but has invalid fields.

@@ -37,12 +37,12 @@
 //!
 //! Modules import only from their own group or from groups further down.
 //!
-//! - `frontend`, `config`: create the services and register their routes.
+//! - `frontend`, `router`, `config`: create the services and register their routes.
 //! - `maintenance`: the periodic task that reconciles orders and updates metrics.
 //! - `gateway_link`: login, uplink and downlink of a connected gateway.
 //! - `service_node`: the relay's own mesh node, which receives STOP and START commands.
 //! - `accounts`, `billing`, `webhooks`, `push`, `messages`, `plans`, `blocks`, `nodes`, `gateways`:
-//!   the domains. Each has a service that handles its HTTP requests, usually in `routes.rs`. Its
+//!   the domains. Each has HTTP handlers, usually in `routes.rs`. Its
 //!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
 //! - `auth`: access tokens and account lookup.
 //! - `mqtt`: the MQTT endpoint.
@@ -73,6 +73,7 @@ mod packets;
 mod plans;
 mod push;
 mod request;
+mod router;
 mod service_node;
 #[cfg(test)]
 mod simulation_tests;

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
+use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_mesh_wire::api::{Success, WebPushServerKey, WebPushSubscription};
 use heliograph_push::{InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey};
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
-use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
-    auth::TokenAuthenticator, cluster::ClusterClient, model::account::account_entity,
-    request::invalid_field,
+    auth::VerifiedToken,
+    cluster::ClusterClient,
+    model::account::account_entity,
+    request::{BodyProblems, invalid_field},
 };
 
 /// Row key of the account's push subscription.
@@ -27,69 +29,60 @@ const MAX_CONCURRENT_PUSHES: usize = 64;
 struct SubscriptionRow(PushSubscription);
 impl Row for SubscriptionRow {}
 
-/// A browser's `PushSubscription` as JSON.
-#[derive(Deserialize)]
-struct SubscriptionBody {
-    endpoint: String,
-    keys: SubscriptionKeys,
+/// Returns the key that a browser needs to subscribe to push notifications.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/push", tag = "Mesh", operation_id = "mesh_push_key",
+    responses((status = 200, description = "The public VAPID key", body = WebPushServerKey)),
+)]
+pub(crate) async fn get_push_key(
+    State(notifier): State<Arc<PushNotifier>>,
+) -> Result<Json<WebPushServerKey>, Problem> {
+    let push_key = notifier.identity().await?.public_key();
+    Ok(Json(WebPushServerKey { push_key }))
 }
 
-#[derive(Deserialize)]
-struct SubscriptionKeys {
-    p256dh: String,
-    auth: String,
+/// Subscribes a browser to push notifications for messages from radios.
+///
+/// The subscription replaces the account's previous one.
+#[utoipa::path(
+    put, path = "/api/v1/mesh/push", tag = "Mesh", operation_id = "set_mesh_push",
+    request_body = WebPushSubscription,
+    responses(
+        (status = 200, description = "The subscription is active", body = Success),
+        BodyProblems,
+    ),
+)]
+pub(crate) async fn set_push_subscription(
+    State(notifier): State<Arc<PushNotifier>>,
+    Extension(token): Extension<VerifiedToken>,
+    Json(WebPushSubscription { endpoint, keys }): Json<WebPushSubscription>,
+) -> Result<Json<Success>, Problem> {
+    let target = PushSubscription::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {
+        let field = match error {
+            InvalidSubscription::Endpoint => "endpoint",
+            InvalidSubscription::Key => "keys.p256dh",
+            InvalidSubscription::Secret => "keys.auth",
+        };
+        invalid_field(field, "invalid", error.to_string())
+    })?;
+    if !notifier.client.is_allowed(&target) {
+        return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
+    }
+    notifier.store_subscription(&token.account, Some(SubscriptionRow(target))).await?;
+    Ok(Json(Success::TRUE))
 }
 
-/// Manages the push subscription of each account.
-pub(crate) struct PushService {
-    pub(crate) auth: Arc<TokenAuthenticator>,
-    pub(crate) notifier: Arc<PushNotifier>,
-}
-
-impl PushService {
-    /// Handles `GET push`: returns the public VAPID key that browsers subscribe with.
-    pub(crate) async fn get_push_key(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        self.auth.authorize(ctx).await?;
-        let key = self.notifier.identity().await?.public_key();
-        Ok(json_response(StatusCode::OK, &json!({ "push_key": key })))
-    }
-
-    /// Handles `PUT push`: stores the browser's push subscription, replacing any previous one.
-    pub(crate) async fn set_push_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let hint = "Send the JSON that the browser's PushSubscription.toJSON() method returns.";
-        let SubscriptionBody { endpoint, keys } = ctx.json(hint).await?;
-        let target =
-            PushSubscription::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {
-                let field = match error {
-                    InvalidSubscription::Endpoint => "endpoint",
-                    InvalidSubscription::Key => "keys.p256dh",
-                    InvalidSubscription::Secret => "keys.auth",
-                };
-                invalid_field(field, "invalid", error.to_string())
-            })?;
-        if !self.notifier.client.is_allowed(&target) {
-            return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
-        }
-        self.notifier.store_subscription(&account_name, Some(SubscriptionRow(target))).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
-    }
-
-    /// Handles `DELETE push`: removes the account's push subscription.
-    pub(crate) async fn delete_push_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        self.notifier.store_subscription(&account_name, None).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
-    }
+/// Unsubscribes from push notifications.
+#[utoipa::path(
+    delete, path = "/api/v1/mesh/push", tag = "Mesh", operation_id = "end_mesh_push",
+    responses((status = 200, description = "The subscription was removed", body = Success)),
+)]
+pub(crate) async fn delete_push_subscription(
+    State(notifier): State<Arc<PushNotifier>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<Success>, Problem> {
+    notifier.store_subscription(&token.account, None).await?;
+    Ok(Json(Success::TRUE))
 }
 
 /// Sends Web Push notifications to browsers.

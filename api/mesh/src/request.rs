@@ -2,17 +2,36 @@
 
 use std::borrow::Cow;
 
+use axum::extract::FromRequestParts;
 use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{FieldError, Problem};
-use serde::Deserialize;
+use heliograph_server::{FieldError, Path, Problem, problems};
+use http::request::Parts;
 use serde_json::json;
+use utoipa::IntoParams;
 
 use crate::codes;
 
-/// A request body that names one mesh node.
-#[derive(Deserialize)]
-pub(crate) struct NodeIdRequest {
-    pub(crate) node_id: String,
+problems!(
+    /// The problems that an invalid JSON request body causes.
+    pub(crate) BodyProblems: codes::BAD_JSON, codes::VALIDATION_FAILED
+);
+
+/// Extractor for the `node_id` path parameter.
+#[derive(IntoParams)]
+#[into_params(names("node_id"), parameter_in = Path)]
+pub(crate) struct NodePath(
+    /// The id of a radio.
+    #[param(value_type = NodeNum)]
+    pub(crate) u32,
+);
+
+impl<S: Send + Sync> FromRequestParts<S> for NodePath {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let text = Path::<String>::from_request_parts(parts, state).await;
+        parse_node_id("node_id", &text.map(|path| path.0).unwrap_or_default()).map(Self)
+    }
 }
 
 /// Returns a validation problem for one invalid request field.

@@ -12,7 +12,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use crate::{
     accounts::lifecycle::{allocate_packet_ids, set_node},
     gateways,
-    messages::send_and_receive::{SendRequest, send},
+    messages::send_and_receive::{ValidatedSend, send},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
         gateway::gateway_entity,
@@ -119,7 +119,7 @@ impl Simulation {
                 let id = format!("m{}", self.sent.len());
                 self.sent.push((user, id.clone()));
                 let contents = ids.iter().map(|id| PacketContent::encrypted(*id, vec![7; 40]));
-                SendRequest { id, to, contents: contents.collect(), hops: 3 }
+                ValidatedSend { id, to, contents: contents.collect(), hops: 3 }
             })
             .collect();
         let from = user.to_string();

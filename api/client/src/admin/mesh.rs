@@ -8,7 +8,6 @@ use heliograph_mesh_wire::api::{
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
@@ -20,8 +19,8 @@ impl AdminClient {
     /// `not_found` if Meshtastic is not enabled.
     pub async fn add_gateway(&self, node_id: &str) -> Result<GatewayCredentials, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/gateways");
-        let body = json!(NodeIdRequest { node_id: node_id.into() });
-        parse(&self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?)
+        let body = NodeIdRequest { node_id: node_id.into() };
+        parse(&self.call_json(method, path, &body, Duration::ZERO).await?)
     }
 
     /// Gives a Meshtastic web user a subscription plan for `months` months. Returns the time at
@@ -37,9 +36,8 @@ impl AdminClient {
         months: u32,
     ) -> Result<u64, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/grants");
-        let body = json!(GrantRequest { account: account.into(), plan: plan.into(), months });
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?;
+        let body = GrantRequest { account: account.into(), plan: plan.into(), months };
+        let response = self.call_json(method, path, &body, Duration::ZERO).await?;
         parse::<GrantResponse>(&response).map(|grant| grant.until)
     }
 
@@ -97,11 +95,8 @@ impl AdminClient {
     ) -> Result<(), ClientError> {
         let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/mesh/gateways/{node_id}/pause");
-        let body = json!(GatewayPauseRequest { is_paused });
-        self.client
-            .call_authenticated(Method::PUT, &path, Some(&body), Duration::ZERO)
-            .await
-            .map(drop)
+        let body = GatewayPauseRequest { is_paused };
+        self.call_json(Method::PUT, &path, &body, Duration::ZERO).await.map(drop)
     }
 
     /// Adds `messages` back to the number of Meshtastic messages that a web user may send this
@@ -111,12 +106,9 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `validation_failed` if the account does not exist.
     pub async fn refund_messages(&self, account: &str, messages: u32) -> Result<(), ClientError> {
-        let body = json!(RefundRequest { account: account.into(), messages });
+        let body = RefundRequest { account: account.into(), messages };
         let path = "/admin/v1/mesh/refunds";
-        self.client
-            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
-            .await
-            .map(drop)
+        self.call_json(Method::POST, path, &body, Duration::ZERO).await.map(drop)
     }
 
     /// Returns the delivery status of a web user's message, without its content.

@@ -3,8 +3,8 @@
 
 mod entity_handler;
 pub(crate) mod lifecycle;
-mod routes;
-mod sign_in;
+pub(crate) mod routes;
+pub(crate) mod sign_in;
 
 pub(crate) use entity_handler::AccountHandler;
 pub(crate) use routes::AccountService;

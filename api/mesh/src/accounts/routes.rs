@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use axum::{Extension, extract::State};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{Account, NodeIdResponse, PacketIds, PacketIdsRequest, Success, VirtualNodeRequest},
+};
+use heliograph_server::{IdempotencyHeader, Json, Problem};
 
 use super::lifecycle;
 use crate::{
-    auth::{TokenAuthenticator, revocation},
+    auth::{VerifiedToken, revocation},
     cluster::ClusterClient,
     codes,
     model::{
@@ -20,7 +21,7 @@ use crate::{
         node::node_entity,
     },
     nodes::{self, radio_delivery::ClaimError},
-    request::{invalid_field, parse_key},
+    request::{BodyProblems, invalid_field, parse_key},
     word_filter::WordFilter,
 };
 
@@ -30,138 +31,144 @@ const MAX_NAME_BYTES: usize = 32;
 /// Maximum number of packet ids allocated per request.
 const MAX_PACKET_IDS: u32 = 100;
 
-#[derive(Deserialize)]
-struct PacketIdsRequest {
-    count: u32,
-}
-
-#[derive(Deserialize)]
-struct SetNodeRequest {
-    public_key: String,
-    name: String,
-}
-
 /// Reads, changes and deletes accounts.
 pub(crate) struct AccountService {
     pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) auth: Arc<TokenAuthenticator>,
     pub(crate) word_filter: WordFilter,
 }
 
-impl AccountService {
-    /// Handles `GET account`: returns the account and its virtual node.
-    pub(crate) async fn get_account(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
-        let existing = self.cluster.read(&account_entity(&account_name), read).await?;
-        let node = existing.and_then(|account| account.node);
-        let body = json!({
-            "account": account_name,
-            "node_id": node.as_ref().map(|node| NodeNum(node.number)),
-            "name": node.as_ref().map(|node| &node.name),
-            "public_key": node.as_ref().map(|node| STANDARD.encode(node.key)),
-        });
-        Ok(json_response(StatusCode::OK, &body))
-    }
+/// Returns the account and its virtual node, which is the account's identity on the mesh.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/account", tag = "Mesh", operation_id = "mesh_account",
+    responses((status = 200, description = "The account", body = Account)),
+)]
+pub(crate) async fn get_account(
+    State(service): State<Arc<AccountService>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<Account>, Problem> {
+    let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
+    let existing = service.cluster.read(&account_entity(&token.account), read).await?;
+    let node = existing.and_then(|account| account.node);
+    Ok(Json(Account {
+        account: token.account,
+        node_id: node.as_ref().map(|node| NodeNum(node.number)),
+        public_key: node.as_ref().map(|node| STANDARD.encode(node.key)),
+        name: node.map(|node| node.name),
+    }))
+}
 
-    /// Handles `DELETE account`: deletes all of the account's data, including its plan, and revokes
-    /// its tokens.
-    pub(crate) async fn delete_account(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let (token, now) = (self.auth.authenticate(ctx).await?, self.cluster.now_ms() / 1000);
-        let delete = |txn: &mut Transaction<'_>| {
-            revocation::revoke_all(txn, &token, now)?;
-            lifecycle::delete_account(txn)
-        };
-        self.cluster.transact(&account_entity(&token.account), delete).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
-    }
+/// Deletes the account with all its data, including its plan, and revokes its tokens.
+#[utoipa::path(
+    delete, path = "/api/v1/mesh/account", tag = "Mesh", operation_id = "leave_mesh",
+    responses((status = 200, description = "The account was deleted", body = Success)),
+)]
+pub(crate) async fn delete_account(
+    State(service): State<Arc<AccountService>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<Success>, Problem> {
+    let now = service.cluster.now_ms() / 1000;
+    let delete = |txn: &mut Transaction<'_>| {
+        revocation::revoke_all(txn, &token, now)?;
+        lifecycle::delete_account(txn)
+    };
+    service.cluster.transact(&account_entity(&token.account), delete).await?;
+    Ok(Json(Success::TRUE))
+}
 
-    /// Handles `PUT account/node`: sets the key and name of the account's virtual node.
-    pub(crate) async fn set_account_node(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let request: SetNodeRequest =
-            ctx.json("Send {\"public_key\": …, \"name\": \"…\"}.").await?;
-        let key = parse_key("public_key", &request.public_key)?;
-        let display_name = request.name.trim();
-        if display_name.is_empty()
-            || display_name.len() > MAX_NAME_BYTES
-            || display_name.chars().any(char::is_control)
-        {
-            let detail = format!("must be a single line of 1 to {MAX_NAME_BYTES} bytes");
-            return Err(invalid_field("name", "invalid", detail));
-        }
-        // The name is not end-to-end encrypted, so the word filter applies.
-        if self.word_filter.contains_blocked_word(display_name) {
-            return Err(invalid_field("name", "refused_word", "contains a blocked word"));
-        }
-        let number = NodeNum::from_public_key(&key);
-        if !number.is_unicast() {
-            return Err(codes::NODE_ID_TAKEN.into());
-        }
-        let count_attempt =
-            |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
-        let (idempotency_key, deadline) =
-            (self.cluster.entities.new_idempotency_key(), self.cluster.deadline());
-        if !self
-            .cluster
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, count_attempt)
-            .await?
-        {
-            return Err(codes::TOO_MANY_KEY_CHANGES.into());
-        }
-        let claim =
-            |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &account_name);
-        let entity = node_entity(number.0);
-        self.cluster
-            .entities
-            .transact(&entity, self.cluster.entities.new_idempotency_key(), deadline, claim)
-            .await?;
-        let node = VirtualNode { number: number.0, key, name: display_name.to_owned() };
-        let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
-        self.cluster
-            .entities
-            .transact(
-                &account_entity(&account_name),
-                self.cluster.entities.new_idempotency_key(),
-                deadline,
-                set,
-            )
-            .await?;
-        Ok(json_response(StatusCode::OK, &json!({ "node_id": number })))
+/// Creates or updates the account's virtual node, which is its identity on the mesh.
+#[utoipa::path(
+    put, path = "/api/v1/mesh/account/node", tag = "Mesh", operation_id = "set_mesh_node",
+    request_body = VirtualNodeRequest,
+    responses(
+        (status = 200, description = "The virtual node was saved", body = NodeIdResponse),
+        BodyProblems, codes::NODE_ID_TAKEN, codes::TOO_MANY_KEY_CHANGES,
+    ),
+)]
+pub(crate) async fn set_account_node(
+    State(service): State<Arc<AccountService>>,
+    Extension(token): Extension<VerifiedToken>,
+    Json(request): Json<VirtualNodeRequest>,
+) -> Result<Json<NodeIdResponse>, Problem> {
+    let key = parse_key("public_key", &request.public_key)?;
+    let display_name = request.name.trim();
+    if display_name.is_empty()
+        || display_name.len() > MAX_NAME_BYTES
+        || display_name.chars().any(char::is_control)
+    {
+        let detail = format!("must be a single line of 1 to {MAX_NAME_BYTES} bytes");
+        return Err(invalid_field("name", "invalid", detail));
     }
+    // The name is not end-to-end encrypted, so the word filter applies.
+    if service.word_filter.contains_blocked_word(display_name) {
+        return Err(invalid_field("name", "refused_word", "contains a blocked word"));
+    }
+    let number = NodeNum::from_public_key(&key);
+    if !number.is_unicast() {
+        return Err(codes::NODE_ID_TAKEN.into());
+    }
+    let count_attempt = |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
+    let (idempotency_key, deadline) =
+        (service.cluster.entities.new_idempotency_key(), service.cluster.deadline());
+    if !service
+        .cluster
+        .entities
+        .transact(&account_entity(&token.account), idempotency_key, deadline, count_attempt)
+        .await?
+    {
+        return Err(codes::TOO_MANY_KEY_CHANGES.into());
+    }
+    let claim =
+        |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &token.account);
+    let entity = node_entity(number.0);
+    service
+        .cluster
+        .entities
+        .transact(&entity, service.cluster.entities.new_idempotency_key(), deadline, claim)
+        .await?;
+    let node = VirtualNode { number: number.0, key, name: display_name.to_owned() };
+    let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
+    service
+        .cluster
+        .entities
+        .transact(
+            &account_entity(&token.account),
+            service.cluster.entities.new_idempotency_key(),
+            deadline,
+            set,
+        )
+        .await?;
+    Ok(Json(NodeIdResponse { node_id: number }))
+}
 
-    /// Handles `POST packet-ids`: allocates unique packet ids. The client needs these ids to
-    /// encrypt messages.
-    pub(crate) async fn allocate_packet_ids(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let PacketIdsRequest { count } = ctx.json("Send {\"count\": 1}.").await?;
-        if !(1..=MAX_PACKET_IDS).contains(&count) {
-            let detail = format!("must be 1 to {MAX_PACKET_IDS}");
-            return Err(invalid_field("count", "out_of_range", detail));
-        }
-        let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, count);
-        let (idempotency_key, deadline) =
-            (ctx.idempotency_key(&account_name, &self.cluster.entities)?, self.cluster.deadline());
-        let ids = self
-            .cluster
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, allocate)
-            .await?;
-        Ok(json_response(StatusCode::OK, &json!({ "packet_ids": ids })))
+/// Reserves unique packet ids for encrypting messages.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/packet-ids", tag = "Mesh", operation_id = "draw_packet_ids",
+    params(IdempotencyHeader),
+    request_body = PacketIdsRequest,
+    responses(
+        (status = 200, description = "The reserved ids", body = PacketIds),
+        BodyProblems, codes::INVALID_HEADER,
+    ),
+)]
+pub(crate) async fn allocate_packet_ids(
+    State(service): State<Arc<AccountService>>,
+    Extension(token): Extension<VerifiedToken>,
+    idempotency: IdempotencyHeader,
+    Json(PacketIdsRequest { count }): Json<PacketIdsRequest>,
+) -> Result<Json<PacketIds>, Problem> {
+    if !(1..=MAX_PACKET_IDS).contains(&count) {
+        let detail = format!("must be 1 to {MAX_PACKET_IDS}");
+        return Err(invalid_field("count", "out_of_range", detail));
     }
+    let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, count);
+    let (idempotency_key, deadline) =
+        (idempotency.key(&token.account, &service.cluster.entities)?, service.cluster.deadline());
+    let packet_ids = service
+        .cluster
+        .entities
+        .transact(&account_entity(&token.account), idempotency_key, deadline, allocate)
+        .await?;
+    Ok(Json(PacketIds { packet_ids }))
 }
 
 impl From<ClaimError> for Problem {

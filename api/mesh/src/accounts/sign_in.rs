@@ -2,15 +2,12 @@
 
 use std::sync::Arc;
 
+use axum::extract::{RawQuery, State};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signature, VerifyingKey};
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_server::{
-    ClientAddr, HttpResponse, Problem, Rate, RateLimiter, RequestContext, json_response,
-};
-use http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
+use heliograph_mesh_wire::api::{AccessToken, SignInChallenge, SignInRequest};
+use heliograph_server::{ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter, RequestBody};
 use tokio::time::Instant;
 
 use super::lifecycle::{self, CHALLENGE_TTL};
@@ -19,19 +16,12 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::account::account_entity,
-    request::{decode_base64, invalid_field, parse_key},
+    request::{BodyProblems, decode_base64, invalid_field, parse_key},
 };
 
 /// Rate limit for sign-in attempts from one IP address. The burst is large because many users, such
 /// as a whole village, may share one address through NAT.
 const SIGN_IN_RATE: Rate = Rate { per_second: 1, burst: 100 };
-
-#[derive(Deserialize)]
-struct TokenRequest {
-    public_key: String,
-    challenge: String,
-    signature: String,
-}
 
 /// Issues sign-in challenges and access tokens.
 pub(crate) struct SignInService {
@@ -50,31 +40,6 @@ impl SignInService {
         public_host: Option<String>,
     ) -> Self {
         Self { cluster, auth, public_host, sign_in_limiter: RateLimiter::new() }
-    }
-
-    /// Handles `GET auth/challenge`: returns a sign-in challenge for a public key.
-    pub(crate) async fn get_challenge(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        self.check_sign_in_rate(ctx)?;
-        let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
-        let encoded_key = form_urlencoded::parse(query).find(|(name, _)| name == "public_key");
-        // Query decoding turns an unescaped `+` into a space, so restore it.
-        let encoded_key = encoded_key.map(|(_, text)| text.replace(' ', "+")).unwrap_or_default();
-        let name = URL_SAFE_NO_PAD.encode(parse_key("public_key", &encoded_key)?);
-        let mut nonce = [0; 8];
-        self.cluster.env.entropy.fill(&mut nonce);
-        let nonce = format!("{:016x}{}", self.cluster.now_ms(), hex::encode(nonce));
-        let challenge = self.build_challenge(&name, &nonce)?;
-        Ok(json_response(
-            StatusCode::OK,
-            &json!({
-                "text": self.text_to_sign(&challenge)?,
-                "challenge": challenge,
-                "expires_in": CHALLENGE_TTL.as_secs(),
-            }),
-        ))
     }
 
     /// Builds a sign-in challenge, which is the nonce followed by a message authentication code
@@ -96,63 +61,104 @@ impl SignInService {
         Ok(format!("{host}\nmesh\n{challenge}"))
     }
 
-    /// Handles `POST auth/token`: exchanges a signed challenge for a token.
-    pub(crate) async fn create_token(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        self.check_sign_in_rate(ctx)?;
-        let hint = "Send {\"public_key\": …, \"challenge\": …, \"signature\": …}.";
-        let TokenRequest { public_key, challenge, signature } = ctx.json(hint).await?;
-        let key = parse_key("public_key", &public_key)?;
-        let account_name = URL_SAFE_NO_PAD.encode(key);
-        let verifying_key = VerifyingKey::from_bytes(&key)
-            .map_err(|_| invalid_field("public_key", "invalid", "must be an Ed25519 public key"))?;
-        let nonce = challenge.get(..32).unwrap_or_default();
-        let issued_at_ms =
-            nonce.get(..16).and_then(|timestamp| u64::from_str_radix(timestamp, 16).ok());
-        let is_unexpired = issued_at_ms.is_some_and(|issued_at_ms| {
-            self.cluster.now_ms().abs_diff(issued_at_ms) <= CHALLENGE_TTL.as_millis() as u64
-        });
-        let signature =
-            decode_base64(&signature).and_then(|bytes| Signature::from_slice(&bytes).ok());
-        let text = self.text_to_sign(&challenge)?;
-        let is_signed = signature.is_some_and(|signature| {
-            verifying_key.verify_strict(text.as_bytes(), &signature).is_ok()
-        });
-        if !is_unexpired || !is_signed || self.build_challenge(&account_name, nonce)? != challenge {
-            return Err(codes::SIGNATURE_INVALID.into());
-        }
-        let consume = |txn: &mut Transaction<'_>| lifecycle::consume_challenge(txn, nonce);
-        let (idempotency_key, deadline) =
-            (self.cluster.entities.new_idempotency_key(), self.cluster.deadline());
-        if !self
-            .cluster
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, consume)
-            .await?
-        {
-            return Err(codes::SIGNATURE_INVALID.into());
-        }
-        let last_deletion = self
-            .cluster
-            .entities
-            .read(&account_entity(&account_name), deadline, revocation::last_deletion)
-            .await?;
-        let token =
-            self.auth.issuer().await?.issue(&account_name, last_deletion, self.cluster.now_ms());
-        let body = json!({ "token": token, "expires_in": TOKEN_TTL_SECS, "account": account_name });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
     /// Counts a sign-in attempt against the client address's rate limit.
-    fn check_sign_in_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
-        let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
+    fn check_sign_in_rate(&self, client: &ClientContext) -> Result<(), Problem> {
+        let client_addr = client.addr();
         let limit = self.sign_in_limiter.acquire(
             &client_addr,
             client_addr.scale_rate(SIGN_IN_RATE),
             Instant::now(),
         );
-        limit.check().inspect_err(|_| ctx.record_rejection())
+        limit.check().inspect_err(|_| client.record_rejection())
     }
+}
+
+/// Returns a challenge, which is the first step of signing in.
+///
+/// Sign the challenge's `text` with the account's private key to get a token.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/auth/challenge", tag = "Mesh", operation_id = "mesh_challenge",
+    params(
+        ("public_key" = String, Query, format = "key32",
+            description = "The account's 32-byte Ed25519 public key, in Base64"),
+    ),
+    responses(
+        (status = 200, description = "A challenge that can be used once", body = SignInChallenge),
+        codes::VALIDATION_FAILED, codes::RATE_LIMITED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn get_challenge(
+    State(service): State<Arc<SignInService>>,
+    client: ClientContext,
+    RawQuery(query): RawQuery,
+) -> Result<Json<SignInChallenge>, Problem> {
+    service.check_sign_in_rate(&client)?;
+    let query = query.as_deref().unwrap_or_default().as_bytes();
+    let encoded_key = form_urlencoded::parse(query).find(|(name, _)| name == "public_key");
+    // Query decoding turns an unescaped `+` into a space, so restore it.
+    let encoded_key = encoded_key.map(|(_, text)| text.replace(' ', "+")).unwrap_or_default();
+    let name = URL_SAFE_NO_PAD.encode(parse_key("public_key", &encoded_key)?);
+    let mut nonce = [0; 8];
+    service.cluster.env.entropy.fill(&mut nonce);
+    let nonce = format!("{:016x}{}", service.cluster.now_ms(), hex::encode(nonce));
+    let challenge = service.build_challenge(&name, &nonce)?;
+    Ok(Json(SignInChallenge {
+        text: service.text_to_sign(&challenge)?,
+        challenge,
+        expires_in: CHALLENGE_TTL.as_secs(),
+    }))
+}
+
+/// Signs in by exchanging a signed challenge for an access token.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/auth/token", tag = "Mesh", operation_id = "mesh_token",
+    request_body = SignInRequest,
+    responses(
+        (status = 200, description = "An access token that is valid for 1 day", body = AccessToken),
+        BodyProblems, codes::SIGNATURE_INVALID, codes::RATE_LIMITED, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn create_token(
+    State(service): State<Arc<SignInService>>,
+    client: ClientContext,
+    body: RequestBody,
+) -> Result<Json<AccessToken>, Problem> {
+    service.check_sign_in_rate(&client)?;
+    let SignInRequest { public_key, challenge, signature } = body.json().await?;
+    let key = parse_key("public_key", &public_key)?;
+    let account_name = URL_SAFE_NO_PAD.encode(key);
+    let verifying_key = VerifyingKey::from_bytes(&key)
+        .map_err(|_| invalid_field("public_key", "invalid", "must be an Ed25519 public key"))?;
+    let nonce = challenge.get(..32).unwrap_or_default();
+    let issued_at_ms =
+        nonce.get(..16).and_then(|timestamp| u64::from_str_radix(timestamp, 16).ok());
+    let is_unexpired = issued_at_ms.is_some_and(|issued_at_ms| {
+        service.cluster.now_ms().abs_diff(issued_at_ms) <= CHALLENGE_TTL.as_millis() as u64
+    });
+    let signature = decode_base64(&signature).and_then(|bytes| Signature::from_slice(&bytes).ok());
+    let text = service.text_to_sign(&challenge)?;
+    let is_signed = signature
+        .is_some_and(|signature| verifying_key.verify_strict(text.as_bytes(), &signature).is_ok());
+    if !is_unexpired || !is_signed || service.build_challenge(&account_name, nonce)? != challenge {
+        return Err(codes::SIGNATURE_INVALID.into());
+    }
+    let consume = |txn: &mut Transaction<'_>| lifecycle::consume_challenge(txn, nonce);
+    let (idempotency_key, deadline) =
+        (service.cluster.entities.new_idempotency_key(), service.cluster.deadline());
+    if !service
+        .cluster
+        .entities
+        .transact(&account_entity(&account_name), idempotency_key, deadline, consume)
+        .await?
+    {
+        return Err(codes::SIGNATURE_INVALID.into());
+    }
+    let last_deletion = service
+        .cluster
+        .entities
+        .read(&account_entity(&account_name), deadline, revocation::last_deletion)
+        .await?;
+    let token =
+        service.auth.issuer().await?.issue(&account_name, last_deletion, service.cluster.now_ms());
+    Ok(Json(AccessToken { token, expires_in: TOKEN_TTL_SECS, account: account_name }))
 }

@@ -2,19 +2,31 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::Transaction;
-use heliograph_server::{Problem, Rate, RateLimiter, RequestContext};
-use tokio::{sync::OnceCell, time::Instant};
-
-use super::{
-    oidc::ExternalIssuers,
-    revocation,
-    token::{TokenIssuer, VerifiedToken},
+use axum::{
+    extract::State,
+    middleware::{Next, from_fn_with_state},
 };
+use heliograph_cluster_api::entities::Transaction;
+use heliograph_server::{
+    BearerToken, ClientContext, HttpResponse, Problem, Rate, RateLimiter, RequestBody, problems,
+};
+use tokio::{sync::OnceCell, time::Instant};
+use utoipa::{IntoResponses as _, openapi::security::SecurityRequirement};
+use utoipa_axum::router::UtoipaMethodRouter;
+
+use super::{oidc::ExternalIssuers, revocation, token::TokenIssuer};
 use crate::{cluster::ClusterClient, codes, model::account::account_entity};
 
 /// Request rate limit per account.
 const REQUEST_RATE: Rate = Rate { per_second: 10, burst: 100 };
+/// Name of the bearer token's security scheme in the OpenAPI document.
+pub(crate) const SECURITY_SCHEME: &str = "mesh_token";
+
+problems!(
+    /// The problems that authentication can return.
+    AuthProblems: codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::SESSION_INVALID,
+    codes::RATE_LIMITED, codes::UNAVAILABLE,
+);
 
 /// Verifies bearer tokens and applies each account's request rate limit.
 pub(crate) struct TokenAuthenticator {
@@ -40,36 +52,50 @@ impl TokenAuthenticator {
         Ok(self.issuer.get_or_try_init(load).await?)
     }
 
-    /// Authenticates the request and returns the name of its account.
-    pub(crate) async fn authorize(&self, ctx: &mut RequestContext) -> Result<String, Problem> {
-        Ok(self.authenticate(ctx).await?.account)
-    }
-
-    /// Verifies the request's token and applies the account's rate limit.
-    ///
-    /// Revocation is checked after the whole body has arrived, so a client cannot keep a request
-    /// open to use a token after its account is deleted.
-    pub(crate) async fn authenticate(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<VerifiedToken, Problem> {
-        let bearer = ctx.bearer_token()?;
-        let token = match self.issuer().await?.verify(bearer.expose(), self.cluster.now_ms()) {
-            Some(token) => token,
-            None => self
-                .external_issuers
-                .verify(bearer.expose(), self.cluster.now_ms())
-                .await
-                .ok_or(codes::SESSION_INVALID)?,
-        };
-        let limit = self.request_limiter.acquire(&token.account, REQUEST_RATE, Instant::now());
-        limit.write_headers(&mut ctx.response_headers);
-        limit.check()?;
-        ctx.buffer_body().await?;
-        let check = |txn: &mut Transaction<'_>| revocation::is_revoked(txn, &token);
-        if self.cluster.read(&account_entity(&token.account), check).await? {
-            return Err(codes::SESSION_INVALID.into());
+    /// Makes `routes` require a bearer token, and says so in their OpenAPI description. Their
+    /// handlers can extract `Extension<VerifiedToken>`.
+    pub(crate) fn protect<S: Clone + Send + Sync + 'static>(
+        self: &Arc<Self>,
+        (schemas, mut paths, router): UtoipaMethodRouter<S>,
+    ) -> UtoipaMethodRouter<S> {
+        for item in paths.paths.values_mut() {
+            let operations = [&mut item.get, &mut item.post, &mut item.put, &mut item.delete];
+            for operation in operations.into_iter().flatten() {
+                operation.security = Some(vec![SecurityRequirement::new(SECURITY_SCHEME, [""; 0])]);
+                operation.responses.responses.extend(AuthProblems::responses());
+            }
         }
-        Ok(token)
+        (schemas, paths, router.route_layer(from_fn_with_state(Arc::clone(self), authenticate)))
     }
+}
+
+/// Middleware that verifies the request's token and applies the account's rate limit.
+///
+/// Revocation is checked after the whole body has arrived, so a client cannot keep a request open
+/// to use a token after its account is deleted.
+async fn authenticate(
+    State(auth): State<Arc<TokenAuthenticator>>,
+    client: ClientContext,
+    BearerToken(bearer): BearerToken,
+    body: RequestBody,
+    next: Next,
+) -> Result<HttpResponse, Problem> {
+    let token = match auth.issuer().await?.verify(bearer.expose(), auth.cluster.now_ms()) {
+        Some(token) => token,
+        None => auth
+            .external_issuers
+            .verify(bearer.expose(), auth.cluster.now_ms())
+            .await
+            .ok_or(codes::SESSION_INVALID)?,
+    };
+    let limit = auth.request_limiter.acquire(&token.account, REQUEST_RATE, Instant::now());
+    limit.write_headers(&mut client.response_headers());
+    limit.check()?;
+    let mut request = body.buffer().await?;
+    let check = |txn: &mut Transaction<'_>| revocation::is_revoked(txn, &token);
+    if auth.cluster.read(&account_entity(&token.account), check).await? {
+        return Err(codes::SESSION_INVALID.into());
+    }
+    request.extensions_mut().insert(token);
+    Ok(next.run(request).await)
 }

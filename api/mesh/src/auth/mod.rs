@@ -6,7 +6,7 @@ mod resolver;
 pub(crate) mod revocation;
 mod token;
 
-pub(crate) use authenticator::TokenAuthenticator;
+pub(crate) use authenticator::{SECURITY_SCHEME, TokenAuthenticator};
 pub(crate) use oidc::ExternalIssuers;
 pub use oidc::{ExternalIssuer, IssuerKeys};
 pub(crate) use resolver::AccountResolver;

@@ -8,7 +8,7 @@
 mod btcpay;
 mod order_status;
 mod reconcile;
-mod routes;
+pub(crate) mod routes;
 pub(crate) mod rows;
 
 pub use btcpay::BillingConfig;

@@ -2,12 +2,19 @@
 
 use std::sync::Arc;
 
+use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::{EntityId, Transaction, TxnError};
-use heliograph_mesh_wire::{NodeNum, api::OrderStatus};
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{
+        CreatedOrder, Order, OrderInfo, OrderList, OrderRequest, OrderStatus, OrderSummary,
+        PlanInfo, PlanSubscription, Success, SuspendedPlan,
+    },
+};
+use heliograph_server::{IdempotencyHeader, Json, Path, Problem, RequestBody};
+use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use utoipa::ToSchema;
 
 use super::{
     btcpay::{BtcPayClient, Invoice},
@@ -15,44 +22,36 @@ use super::{
     rows::{OrderRow, open_orders_entity, order_entity},
 };
 use crate::{
-    auth::TokenAuthenticator,
+    auth::VerifiedToken,
     cluster::ClusterClient,
     codes,
-    model::{
-        account::{AccountRow, account_entity},
-        grant::SuspendedGrant,
-    },
-    plans::{self, PlanCatalog, plan_json, quota::MAX_GRANT_MONTHS},
-    request::invalid_field,
+    model::account::{AccountRow, account_entity},
+    plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
+    request::{BodyProblems, invalid_field},
     webhooks,
 };
 
 /// Maximum size of a BTCPay webhook body.
 const MAX_WEBHOOK_BYTES: usize = 64 * 1024;
 
-#[derive(Deserialize)]
-struct CreateOrderRequest {
-    plan: String,
-    #[serde(default = "default_months")]
-    months: u32,
+/// A webhook request from BTCPay. Only the order id is read, because the rest is not trusted.
+#[derive(Deserialize, ToSchema)]
+struct BtcPayEvent {
+    /// The metadata of the invoice that changed.
+    #[schema(inline)]
+    metadata: Option<InvoiceMetadata>,
 }
 
-fn default_months() -> u32 {
-    1
-}
-
-/// The body of a webhook request from BTCPay. Only the field that identifies the order is read,
-/// because the other fields are not trusted.
-#[derive(Deserialize)]
-struct WebhookEvent {
-    #[serde(default)]
-    metadata: Value,
+#[derive(Deserialize, ToSchema)]
+struct InvoiceMetadata {
+    /// The id of the order that the invoice belongs to.
+    #[serde(rename = "orderId")]
+    order_id: Option<String>,
 }
 
 /// Sells plans and reports each account's subscription.
 pub(crate) struct BillingService {
     pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) auth: Arc<TokenAuthenticator>,
     pub(crate) plans: Arc<PlanCatalog>,
     /// Client for the billing server, or `None` if billing is not configured.
     pub(crate) btcpay: Option<BtcPayClient>,
@@ -66,114 +65,6 @@ impl BillingService {
             Problem::from(codes::NOT_FOUND)
                 .detail("Billing is not enabled on this server. Ask the operator for a plan.")
         })
-    }
-
-    /// Handles `GET billing/subscription`: returns the account's plan and remaining quota.
-    pub(crate) async fn get_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((
-                txn.get::<AccountRow>("")?.unwrap_or_default(),
-                plans::quota::ALLOWED_NODES.list(txn)?,
-                webhooks::retry_and_disable::count_disabled(txn)?,
-                txn.now()?,
-            ))
-        };
-        let read = self.cluster.read(&account_entity(&account_name), read).await?;
-        let (account, nodes, disabled_webhooks, now_ms) = read;
-        let usage = plans::quota::current_usage(&account, now_ms);
-        let (grant, plan) =
-            (account.active_grant(now_ms), self.plans.for_account(&account, now_ms));
-        let remaining = |monthly_limit: Option<u32>, used: u32| {
-            monthly_limit
-                .map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
-        };
-        let body = json!({
-            "plan": plan.map(plan_json),
-            "until": grant.map(|grant| grant.period_ms.1 / 1000),
-            "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
-            "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
-            "month_ends": usage.period_end_ms() / 1000,
-            // The last plan in the stored list of suspended plans resumes first. Reverse the list,
-            // so that the response starts with the plan that resumes next.
-            "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
-            "webhooks_off": disabled_webhooks,
-            "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
-        });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
-    /// Handles `POST billing/invoices`: orders a plan. Retries with the same `Idempotency-Key`
-    /// return the same order.
-    pub(crate) async fn create_order(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let btcpay = self.btcpay()?;
-        let CreateOrderRequest { plan, months } =
-            ctx.json("Send {\"plan\": \"…\", \"months\": 1}.").await?;
-        let price = self.plans.by_name(&plan).and_then(|plan| plan.price());
-        let Some(price) = price else {
-            return Err(invalid_field(
-                "plan",
-                "unknown_value",
-                "must be the name of a plan that has a price",
-            ));
-        };
-        let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));
-        let Some(amount) = amount else {
-            return Err(invalid_field(
-                "months",
-                "out_of_range",
-                format!("must be 1 to {MAX_GRANT_MONTHS}"),
-            ));
-        };
-        let idempotency_key = ctx.idempotency_key(&account_name, &self.cluster.entities)?;
-        // The order id must be impossible to guess, because it gives access to the order's checkout
-        // URL.
-        let id = hex::encode(
-            self.cluster
-                .entities
-                .derive_idempotency_key(
-                    &account_name,
-                    &format!("order {}", hex::encode(idempotency_key.0)),
-                )?
-                .0,
-        );
-        let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
-        let new_order = OrderRow {
-            account: account_name,
-            plan,
-            months,
-            amount,
-            currency: btcpay.config.currency.clone(),
-            invoice: None,
-            status: OrderStatus::Open,
-            is_overpaid: false,
-            is_listed: true,
-            created_at_ms: 0,
-        };
-        let create = |txn: &mut Transaction<'_>| order_status::create_order(txn, &new_order);
-        let order = self
-            .cluster
-            .entities
-            .transact(&entity, idempotency_key, self.cluster.deadline(), create)
-            .await?;
-        let invoice = match order.invoice {
-            Some(invoice) => invoice,
-            None => self.ensure_invoice(btcpay, (&id, &entity), &order).await?,
-        };
-        let body = json!({
-            "order_id": id,
-            "checkout": invoice.1,
-            "amount": order.amount.to_string(),
-            "currency": order.currency,
-        });
-        Ok(json_response(StatusCode::CREATED, &body))
     }
 
     /// Returns the order's BTCPay invoice, and creates the invoice if none exists. Looks for an
@@ -198,58 +89,6 @@ impl BillingService {
         let store = |txn: &mut Transaction<'_>| order_status::attach_invoice(txn, &invoice);
         let stored = self.cluster.transact(entity, store);
         stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
-    }
-
-    /// Handles `GET billing/invoices/{order}`: returns the order, refreshing an open one from the
-    /// billing server.
-    pub(crate) async fn get_order(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let id = ctx.path_param("order").unwrap_or_default().to_owned();
-        let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let stored = self.cluster.read(&entity, read).await?;
-        let stored =
-            stored.filter(|order| order.account == account_name).ok_or(codes::NOT_FOUND)?;
-        let status = match stored.status {
-            OrderStatus::Open => self.sync_order(&id, &entity).await.unwrap_or(OrderStatus::Open),
-            status => status,
-        };
-        let body = json!({
-            "order_id": id,
-            "plan": stored.plan,
-            "months": stored.months,
-            "amount": stored.amount.to_string(),
-            "currency": stored.currency,
-            "checkout": stored.invoice.map(|(_, checkout_url)| checkout_url),
-            "state": status,
-        });
-        Ok(json_response(StatusCode::OK, &body))
-    }
-
-    /// Handles `POST billing/webhook/btcpay`. Returns 200 only after the order update is committed.
-    /// BTCPay retries after any other response.
-    pub(crate) async fn on_btcpay_webhook(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let btcpay = self.btcpay()?;
-        let signature = ctx.parts.headers.get("btcpay-sig").and_then(|value| value.to_str().ok());
-        let signature = signature.unwrap_or_default().to_owned();
-        let body = ctx.body(MAX_WEBHOOK_BYTES).await?;
-        if !btcpay.verify_webhook_signature(&body, &signature) {
-            return Err(codes::WEBHOOK_SIGNATURE_INVALID.into());
-        }
-        let event: Option<WebhookEvent> = serde_json::from_slice(&body).ok();
-        let id = event.as_ref().and_then(|event| event.metadata["orderId"].as_str());
-        // Respond with success even if the invoice does not belong to one of our orders. After an
-        // error response, BTCPay would delay its next webhook by an hour.
-        if let Some((id, entity)) = id.and_then(|id| Some((id, order_entity(id)?))) {
-            self.sync_order(id, &entity).await?;
-        }
-        Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     /// Fetches an order's invoices, updates the order and returns its status.
@@ -277,36 +116,230 @@ impl BillingService {
         let entities = self.cluster.entities.for_large_entities();
         Ok(entities.read(&open_orders_entity(), self.cluster.deadline(), list).await?)
     }
-
-    /// Handles the admin route `GET orders`: lists unsettled and overpaid orders.
-    pub(crate) async fn list_orders(
-        &self,
-        _: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let deadline = self.cluster.deadline();
-        let mut orders = Vec::new();
-        for id in self.open_order_ids("").await? {
-            let Some(entity) = order_entity(&id) else { continue };
-            let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-            let order = self.cluster.entities.read(&entity, deadline, read).await?;
-            if let Some(order) = order.filter(|order| order.status != OrderStatus::Closed) {
-                orders.push(json!({
-                    "order_id": id,
-                    "invoice_id": order.invoice.map(|(invoice_id, _)| invoice_id),
-                    "plan": order.plan,
-                    "months": order.months,
-                    "amount": order.amount.to_string(),
-                    "currency": order.currency,
-                    "state": order.status,
-                    "is_overpaid": order.is_overpaid,
-                    "made": order.created_at_ms / 1000,
-                }));
-            }
-        }
-        Ok(json_response(StatusCode::OK, &json!({ "orders": orders })))
-    }
 }
 
-fn suspended_grant_json(suspended: &SuspendedGrant) -> Value {
-    json!({ "plan": suspended.grant.plan, "seconds": suspended.remaining_ms() / 1000 })
+/// Returns the account's plan and its remaining quota.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/billing/subscription", tag = "Mesh",
+    operation_id = "mesh_subscription",
+    responses((status = 200, description = "The plan and quota", body = PlanSubscription)),
+)]
+pub(crate) async fn get_subscription(
+    State(service): State<Arc<BillingService>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<PlanSubscription>, Problem> {
+    let read = |txn: &mut Transaction<'_>| {
+        Ok::<_, TxnError>((
+            txn.get::<AccountRow>("")?.unwrap_or_default(),
+            plans::quota::ALLOWED_NODES.list(txn)?,
+            webhooks::retry_and_disable::count_disabled(txn)?,
+            txn.now()?,
+        ))
+    };
+    let read = service.cluster.read(&account_entity(&token.account), read).await?;
+    let (account, nodes, disabled_webhooks, now_ms) = read;
+    let usage = plans::quota::current_usage(&account, now_ms);
+    let (grant, plan) = (account.active_grant(now_ms), service.plans.for_account(&account, now_ms));
+    let remaining = |monthly_limit: Option<u32>, used: u32| {
+        monthly_limit.map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
+    };
+    // Reverse the stored list, because its last plan resumes first.
+    let suspended_plans = account.suspended_grants.iter().rev().map(|suspended| SuspendedPlan {
+        plan: suspended.grant.plan.clone(),
+        seconds: suspended.remaining_ms() / 1000,
+    });
+    Ok(Json(PlanSubscription {
+        plan: plan.map(PlanInfo::from),
+        until: grant.map(|grant| grant.period_ms.1 / 1000),
+        messages_left: plan.and_then(|plan| remaining(plan.messages, usage.sent)),
+        answers_left: plan.and_then(|plan| remaining(plan.answers, usage.received)),
+        month_ends: usage.period_end_ms() / 1000,
+        suspended_plans: suspended_plans.collect(),
+        disabled_webhooks,
+        nodes: nodes.into_iter().map(NodeNum).collect(),
+    }))
+}
+
+/// Orders a plan.
+///
+/// A retry with the same `Idempotency-Key` returns the same order.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/billing/invoices", tag = "Mesh", operation_id = "order_plan",
+    params(IdempotencyHeader),
+    request_body = OrderRequest,
+    responses(
+        (status = 201, description = "The new order", body = CreatedOrder),
+        BodyProblems, codes::NOT_FOUND, codes::BILLING_UNAVAILABLE, codes::INVALID_HEADER,
+    ),
+)]
+pub(crate) async fn create_order(
+    State(service): State<Arc<BillingService>>,
+    Extension(token): Extension<VerifiedToken>,
+    idempotency: IdempotencyHeader,
+    body: RequestBody,
+) -> Result<(StatusCode, Json<CreatedOrder>), Problem> {
+    let btcpay = service.btcpay()?;
+    let OrderRequest { plan, months } = body.json().await?;
+    let price = service.plans.by_name(&plan).and_then(|plan| plan.price());
+    let Some(price) = price else {
+        return Err(invalid_field(
+            "plan",
+            "unknown_value",
+            "must be the name of a plan that has a price",
+        ));
+    };
+    let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));
+    let Some(amount) = amount else {
+        return Err(invalid_field(
+            "months",
+            "out_of_range",
+            format!("must be 1 to {MAX_GRANT_MONTHS}"),
+        ));
+    };
+    let idempotency_key = idempotency.key(&token.account, &service.cluster.entities)?;
+    // The order id must be impossible to guess, because it gives access to the order's checkout
+    // URL.
+    let id = hex::encode(
+        service
+            .cluster
+            .entities
+            .derive_idempotency_key(
+                &token.account,
+                &format!("order {}", hex::encode(idempotency_key.0)),
+            )?
+            .0,
+    );
+    let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
+    let new_order = OrderRow {
+        account: token.account,
+        plan,
+        months,
+        amount,
+        currency: btcpay.config.currency.clone(),
+        invoice: None,
+        status: OrderStatus::Open,
+        is_overpaid: false,
+        is_listed: true,
+        created_at_ms: 0,
+    };
+    let create = |txn: &mut Transaction<'_>| order_status::create_order(txn, &new_order);
+    let order = service
+        .cluster
+        .entities
+        .transact(&entity, idempotency_key, service.cluster.deadline(), create)
+        .await?;
+    let invoice = match order.invoice {
+        Some(invoice) => invoice,
+        None => service.ensure_invoice(btcpay, (&id, &entity), &order).await?,
+    };
+    Ok((
+        StatusCode::CREATED,
+        Json(CreatedOrder {
+            order_id: id,
+            checkout: invoice.1,
+            amount: order.amount.to_string(),
+            currency: order.currency,
+        }),
+    ))
+}
+
+/// Returns the status of an order.
+///
+/// If the order is open, the server first asks the billing server for payments.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/billing/invoices/{order_id}", tag = "Mesh",
+    operation_id = "ask_order",
+    params(("order_id", description = "The id of the order")),
+    responses((status = 200, description = "The order", body = Order), codes::NOT_FOUND),
+)]
+pub(crate) async fn get_order(
+    State(service): State<Arc<BillingService>>,
+    Extension(token): Extension<VerifiedToken>,
+    Path(id): Path<String>,
+) -> Result<Json<Order>, Problem> {
+    let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
+    let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
+    let stored = service.cluster.read(&entity, read).await?;
+    let stored = stored.filter(|order| order.account == token.account).ok_or(codes::NOT_FOUND)?;
+    let status = match stored.status {
+        OrderStatus::Open => service.sync_order(&id, &entity).await.unwrap_or(OrderStatus::Open),
+        status => status,
+    };
+    let summary = OrderSummary { state: status, ..order_summary(id, &stored) };
+    Ok(Json(Order { summary, checkout: stored.invoice.map(|(_, checkout_url)| checkout_url) }))
+}
+
+/// Receives a notification from the operator's BTCPay server.
+///
+/// The response is 200 only after the order is updated. BTCPay retries after any other response.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/billing/webhook/btcpay", tag = "Mesh",
+    operation_id = "mesh_btcpay_webhook",
+    params(
+        ("BTCPay-Sig" = Option<String>, Header, nullable = false,
+            description = "`sha256=` followed by the HMAC-SHA256 of the body, in hexadecimal"),
+    ),
+    request_body = BtcPayEvent,
+    responses(
+        (status = 200, description = "The order is up to date", body = Success),
+        codes::WEBHOOK_SIGNATURE_INVALID, codes::NOT_FOUND, codes::LENGTH_REQUIRED,
+        codes::BILLING_UNAVAILABLE, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn on_btcpay_webhook(
+    State(service): State<Arc<BillingService>>,
+    headers: HeaderMap,
+    body: RequestBody,
+) -> Result<Json<Success>, Problem> {
+    let btcpay = service.btcpay()?;
+    let signature = headers.get("btcpay-sig").and_then(|value| value.to_str().ok());
+    let body = body.bytes(MAX_WEBHOOK_BYTES).await?;
+    if !btcpay.verify_webhook_signature(&body, signature.unwrap_or_default()) {
+        return Err(codes::WEBHOOK_SIGNATURE_INVALID.into());
+    }
+    let event: Option<BtcPayEvent> = serde_json::from_slice(&body).ok();
+    let id = event.as_ref().and_then(|event| event.metadata.as_ref()?.order_id.as_deref());
+    // Respond with success even if the invoice does not belong to one of our orders. After an
+    // error response, BTCPay would delay its next webhook by an hour.
+    if let Some((id, entity)) = id.and_then(|id| Some((id, order_entity(id)?))) {
+        service.sync_order(id, &entity).await?;
+    }
+    Ok(Json(Success::TRUE))
+}
+
+/// Lists the orders whose payment is incomplete or too high.
+#[utoipa::path(
+    get, path = "/admin/v1/mesh/orders", tag = "Mesh", operation_id = "mesh_list_orders",
+    responses((status = 200, description = "The orders", body = OrderList), codes::UNAVAILABLE),
+)]
+pub(crate) async fn list_orders(
+    State(service): State<Arc<BillingService>>,
+) -> Result<Json<OrderList>, Problem> {
+    let deadline = service.cluster.deadline();
+    let mut orders = Vec::new();
+    for id in service.open_order_ids("").await? {
+        let Some(entity) = order_entity(&id) else { continue };
+        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
+        let order = service.cluster.entities.read(&entity, deadline, read).await?;
+        if let Some(order) = order.filter(|order| order.status != OrderStatus::Closed) {
+            orders.push(OrderInfo {
+                summary: order_summary(id, &order),
+                invoice_id: order.invoice.map(|(invoice_id, _)| invoice_id),
+                is_overpaid: order.is_overpaid,
+                created: order.created_at_ms / 1000,
+            });
+        }
+    }
+    Ok(Json(OrderList { orders }))
+}
+
+fn order_summary(order_id: String, order: &OrderRow) -> OrderSummary {
+    OrderSummary {
+        order_id,
+        plan: order.plan.clone(),
+        months: order.months,
+        amount: order.amount.to_string(),
+        currency: order.currency.clone(),
+        state: order.status,
+    }
 }

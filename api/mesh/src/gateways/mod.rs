@@ -3,7 +3,7 @@
 
 pub(crate) mod airtime;
 pub(crate) mod jobs_and_neighbors;
-mod routes;
+pub(crate) mod routes;
 
 pub(crate) use jobs_and_neighbors::{GatewayHandler, GatewayListHandler};
 pub(crate) use routes::GatewayService;

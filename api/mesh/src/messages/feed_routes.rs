@@ -2,27 +2,36 @@
 
 use std::{sync::Arc, time::Duration};
 
+use axum::{
+    Extension,
+    extract::{RawQuery, State},
+};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use heliograph_cluster_api::entities::{EntityWatch, Transaction};
-use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{
-    BodyError, DrainController, HttpResponse, LongPoll, Problem, RequestContext, json_response,
-    sse_response,
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{
+        Conversation, ConversationList, ConversationPage, NodeIdResponse, RadioInbox,
+        RadioMessageChanges,
+    },
 };
-use http::StatusCode;
-use serde_json::{Value, json};
+use heliograph_server::{
+    BodyError, DrainController, HttpResponse, Json, LongPoll, Problem, sse_response,
+};
+use http::HeaderMap;
+use utoipa::IntoParams;
 
 use super::{
     conversations, deletion, send_and_receive,
     views::{inbound_message, radio_message},
 };
 use crate::{
-    auth::{TokenAuthenticator, VerifiedToken, revocation},
+    auth::{VerifiedToken, revocation},
     cluster::ClusterClient,
     codes,
     model::{account::account_entity, message::MessageRow},
-    request::{invalid_field, parse_node_id},
+    request::{NodePath, invalid_field},
 };
 
 /// Maximum number of messages per response.
@@ -37,14 +46,32 @@ const MAX_STREAM_DURATION: Duration = Duration::from_secs(60 * 60);
 /// One page of a paginated list of messages, as pairs of message id and message.
 type MessagePage = Vec<(String, MessageRow)>;
 
+/// The query parameters of a long poll.
+// `usize` avoids the format `int64`, which would exclude values that the server accepts.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PollQuery {
+    /// The `after` value from the previous response.
+    #[param(value_type = usize, required = false, default = 0)]
+    after: u64,
+    /// Maximum number of seconds to wait if the response would be empty, up to 55.
+    #[param(value_type = usize, required = false, default = 0)]
+    wait: u64,
+}
+
+impl PollQuery {
+    fn parse(query: Option<String>) -> Result<Self, Problem> {
+        parse_query_numbers(query, ["after", "wait"]).map(|[after, wait]| Self { after, wait })
+    }
+}
+
 /// Parses the named integer query parameters. Missing parameters default to 0.
 fn parse_query_numbers<const N: usize>(
-    ctx: &RequestContext,
+    query: Option<String>,
     names: [&str; N],
 ) -> Result<[u64; N], Problem> {
     let mut values = [0; N];
-    let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
-    for (field, value) in form_urlencoded::parse(query) {
+    for (field, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
         if let Some(index) = names.iter().position(|name| *name == field) {
             values[index] = value.parse().map_err(|_| {
                 invalid_field("query", "wrong_type", format!("`{field}` must be a whole number"))
@@ -57,66 +84,10 @@ fn parse_query_numbers<const N: usize>(
 /// Serves an account's change feed, inbox and conversations.
 pub(crate) struct FeedService {
     pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) auth: Arc<TokenAuthenticator>,
     pub(crate) drain: Arc<DrainController>,
 }
 
 impl FeedService {
-    /// Handles `GET messages/changes`: long-polls for changed messages.
-    pub(crate) async fn list_changes(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let token = self.auth.authenticate(ctx).await?;
-        let [after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
-        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-        let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
-        let messages = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
-        let last = messages.last().map_or(after, |(_, row)| row.change_seq);
-        let messages: Vec<_> = messages.iter().map(radio_message).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
-    }
-
-    /// Handles `GET inbox`: long-polls for messages from radios. An empty response means that there
-    /// are no more.
-    pub(crate) async fn list_inbox(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let token = self.auth.authenticate(ctx).await?;
-        let [mut after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
-        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-        let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
-        let mut messages = Vec::new();
-        // Skip pages that contain only outgoing messages. The loop always ends, because each
-        // iteration moves `after` forward and an account has a limited number of messages.
-        while messages.is_empty() {
-            let changed = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
-            let Some((_, last)) = changed.last() else { break };
-            after = last.change_seq;
-            messages.extend(changed.iter().filter_map(inbound_message));
-        }
-        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": after })))
-    }
-
-    /// Handles `GET messages/stream`: streams message changes as Server-Sent Events.
-    pub(crate) async fn stream_changes(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let token = self.auth.authenticate(ctx).await?;
-        let after = match ctx.parts.headers.get("last-event-id") {
-            None => 0,
-            Some(last) => {
-                last.to_str().ok().and_then(|last| last.parse().ok()).ok_or_else(|| {
-                    invalid_field("Last-Event-ID", "wrong_type", "must be the `id` of an event")
-                })?
-            }
-        };
-        let watch = self.cluster.entities.watch(&account_entity(&token.account))?;
-        Ok(sse_response(self.change_events(token, watch, after)))
-    }
-
     fn change_events(
         &self,
         token: VerifiedToken,
@@ -137,7 +108,9 @@ impl FeedService {
                     wait_for_changes(&cluster, &token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
                 let event = |entry: &(String, MessageRow)| {
-                    format!("id: {}\ndata: {}\n\n", entry.1.change_seq, json!(radio_message(entry)))
+                    let data = serde_json::to_string(&radio_message(entry))
+                        .expect("a message serializes to JSON");
+                    format!("id: {}\ndata: {data}\n\n", entry.1.change_seq)
                 };
                 let events: String = messages.iter().map(event).collect();
                 let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
@@ -145,53 +118,164 @@ impl FeedService {
             }
         })
     }
+}
 
-    /// Handles `GET messages/conversations`: lists the most recent conversations.
-    pub(crate) async fn list_conversations(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let conversations =
-            self.cluster.read(&account_entity(&account_name), conversations::list_recent).await?;
-        let to_json = |(messages, last): &conversations::ConversationSummary| -> Value {
-            json!({ "node_id": NodeNum(last.1.node), "messages": messages, "last": radio_message(last) })
-        };
-        let conversations: Vec<_> = conversations.iter().map(to_json).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "conversations": conversations })))
-    }
+/// Lists the messages that were added or updated, each with its current state.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/messages/changes", tag = "Mesh",
+    operation_id = "follow_radio_messages",
+    params(PollQuery),
+    responses(
+        (status = 200, description = "The changed messages", body = RadioMessageChanges),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn list_changes(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<RadioMessageChanges>, Problem> {
+    let PollQuery { after, wait } = PollQuery::parse(query)?;
+    let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    let messages = wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+    let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+    let messages = messages.iter().map(radio_message).collect();
+    Ok(Json(RadioMessageChanges { messages, after: last }))
+}
 
-    /// Handles `GET messages/conversations/{node}`: returns a page of messages, newest first.
-    pub(crate) async fn get_conversation(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
-        let [before] = parse_query_numbers(ctx, ["before"])?;
-        let before = if before == 0 { u64::MAX } else { before };
-        let read =
-            |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
-        let messages = self.cluster.read(&account_entity(&account_name), read).await?;
-        // If the page is full, older messages may exist. In that case, return the `before` value
-        // that fetches the next page.
-        let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
-        let before = oldest.map(|(_, row)| row.created_seq);
-        let messages: Vec<_> = messages.iter().map(radio_message).collect();
-        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "before": before })))
+/// Lists the messages that were received from radios, oldest first.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/inbox", tag = "Mesh", operation_id = "read_radio_inbox",
+    params(PollQuery),
+    responses(
+        (status = 200, description = "The messages", body = RadioInbox),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn list_inbox(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<RadioInbox>, Problem> {
+    let PollQuery { mut after, wait } = PollQuery::parse(query)?;
+    let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    let mut messages = Vec::new();
+    // Skip pages that contain only outgoing messages. The loop always ends, because each
+    // iteration moves `after` forward and an account has a limited number of messages.
+    while messages.is_empty() {
+        let changed = wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+        let Some((_, last)) = changed.last() else { break };
+        after = last.change_seq;
+        messages.extend(changed.iter().filter_map(inbound_message));
     }
+    Ok(Json(RadioInbox { messages, after }))
+}
 
-    /// Handles `DELETE messages/conversations/{node}`: deletes the conversation with a radio.
-    pub(crate) async fn delete_conversation(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
-        let delete = |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, node, u64::MAX);
-        self.cluster.transact(&account_entity(&account_name), delete).await?;
-        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
-    }
+/// Streams message changes as Server-Sent Events.
+///
+/// The data of each event is a `RadioMessage`.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/messages/stream", tag = "Mesh",
+    operation_id = "stream_radio_messages",
+    params(
+        ("Last-Event-ID" = Option<String>, Header, nullable = false, pattern = "^[0-9]{1,15}$",
+            description = "The `id` of the last event received. The stream resumes after it."),
+    ),
+    responses(
+        (status = 200, description = "A stream that lasts 1 hour", content(("text/event-stream"))),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn stream_changes(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+    headers: HeaderMap,
+) -> Result<HttpResponse, Problem> {
+    let after = match headers.get("last-event-id") {
+        None => 0,
+        Some(last) => last.to_str().ok().and_then(|last| last.parse().ok()).ok_or_else(|| {
+            invalid_field("Last-Event-ID", "wrong_type", "must be the `id` of an event")
+        })?,
+    };
+    let watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    Ok(sse_response(service.change_events(token, watch, after)))
+}
+
+/// Lists the account's 100 most recent conversations.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/messages/conversations", tag = "Mesh",
+    operation_id = "list_radio_conversations",
+    responses((status = 200, description = "One conversation per radio", body = ConversationList)),
+)]
+pub(crate) async fn list_conversations(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+) -> Result<Json<ConversationList>, Problem> {
+    let conversations =
+        service.cluster.read(&account_entity(&token.account), conversations::list_recent).await?;
+    let conversations = conversations.iter().map(|(messages, last)| Conversation {
+        node_id: NodeNum(last.1.node),
+        messages: *messages,
+        last: radio_message(last),
+    });
+    Ok(Json(ConversationList { conversations: conversations.collect() }))
+}
+
+/// Lists the messages of the conversation with a radio, newest first.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/messages/conversations/{node_id}", tag = "Mesh",
+    operation_id = "get_radio_conversation",
+    params(
+        ("before" = Option<usize>, Query, nullable = false,
+            description = "The `before` value from the previous response, to get older messages"),
+        NodePath,
+    ),
+    responses(
+        (status = 200, description = "At most 100 messages", body = ConversationPage),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn get_conversation(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+    RawQuery(query): RawQuery,
+    NodePath(node): NodePath,
+) -> Result<Json<ConversationPage>, Problem> {
+    let [before] = parse_query_numbers(query, ["before"])?;
+    let before = if before == 0 { u64::MAX } else { before };
+    let read =
+        |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
+    let messages = service.cluster.read(&account_entity(&token.account), read).await?;
+    // If the page is full, older messages may exist. In that case, return the `before` value
+    // that fetches the next page.
+    let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
+    let before = oldest.map(|(_, row)| row.created_seq);
+    let messages = messages.iter().map(radio_message).collect();
+    Ok(Json(ConversationPage { messages, before }))
+}
+
+/// Deletes the conversation with a radio.
+///
+/// Messages that still wait for a gateway to transmit them are kept.
+#[utoipa::path(
+    delete, path = "/api/v1/mesh/messages/conversations/{node_id}", tag = "Mesh",
+    operation_id = "delete_radio_conversation",
+    params(NodePath),
+    responses(
+        (status = 200, description = "The deletion was accepted", body = NodeIdResponse),
+        codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn delete_conversation(
+    State(service): State<Arc<FeedService>>,
+    Extension(token): Extension<VerifiedToken>,
+    NodePath(node): NodePath,
+) -> Result<Json<NodeIdResponse>, Problem> {
+    let delete = |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, node, u64::MAX);
+    service.cluster.transact(&account_entity(&token.account), delete).await?;
+    Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 
 /// Waits for messages changed after sequence number `after`. Returns an empty page if the long

@@ -5,8 +5,8 @@
 
 mod conversations;
 pub(crate) mod deletion;
-mod feed_routes;
-mod routes;
+pub(crate) mod feed_routes;
+pub(crate) mod routes;
 pub(crate) mod send_and_receive;
 mod views;
 

@@ -2,32 +2,34 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use axum::{Extension, extract::State};
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::{
     DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES,
-    api::{FailureReason, MessageState},
+    api::{
+        BulkSendRequest, BulkSendResponse, DeletedRadioMessage, EncryptedPacket, FailureReason,
+        MessageState, MessageStatus, RadioMessage, SendRequest, SendResponse,
+    },
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_server::{IdempotencyHeader, Json, Path, Problem, problems};
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::{
     deletion::{self, DeleteOutcome},
-    send_and_receive::{self, SendError, SendRequest},
+    send_and_receive::{self, SendError, ValidatedSend},
     views::{message_status, radio_message},
 };
 use crate::{
-    auth::{AccountResolver, TokenAuthenticator},
+    auth::{AccountResolver, VerifiedToken},
     cluster::ClusterClient,
     codes,
     model::{
         account::account_entity,
-        message::{MAX_MESSAGES, MessageRow, PacketContent, get_message},
+        message::{self, MAX_MESSAGES, MessageRow, PacketContent},
     },
     plans::{PlanCatalog, QuotaError},
-    request::{decode_base64, invalid_field, parse_node_id},
+    request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
     word_filter::WordFilter,
 };
 
@@ -44,33 +46,16 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of messages in one bulk request.
 const MAX_BULK_MESSAGES: usize = 100;
 
-#[derive(Deserialize)]
-struct SendBody {
-    target_node_id: String,
-    #[serde(default)]
-    sealed: Vec<EncryptedPacket>,
-    text: Option<String>,
-    message_id: Option<String>,
-    max_hops: Option<u32>,
-    priority: Option<String>,
-    want_ack: Option<bool>,
-}
-
-#[derive(Deserialize)]
-struct BulkSendBody {
-    messages: Vec<SendBody>,
-}
-
-#[derive(Deserialize)]
-struct EncryptedPacket {
-    packet_id: u32,
-    payload: String,
-}
+problems!(
+    /// The problems that both single and bulk sending can return.
+    SendProblems: codes::NODE_MISSING, codes::MESSAGE_ID_IN_USE, codes::PLAN_REQUIRED,
+    codes::QUOTA_EXCEEDED, codes::NODE_NOT_ALLOWED, codes::BLOCKED, codes::TEXT_BLOCKED,
+    codes::ACCOUNT_FULL,
+);
 
 /// Sends, reads and deletes single messages.
 pub(crate) struct MessageService {
     pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) auth: Arc<TokenAuthenticator>,
     pub(crate) accounts: Arc<AccountResolver>,
     pub(crate) plans: Arc<PlanCatalog>,
     pub(crate) word_filter: WordFilter,
@@ -79,82 +64,6 @@ pub(crate) struct MessageService {
 }
 
 impl MessageService {
-    /// Handles `POST messages`: sends a message to a radio.
-    pub(crate) async fn send_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let hint = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": \
-             [{\"packet_id\": …, \"payload\": …}]}. Each `payload` is the encrypted message in \
-             Base64.";
-        let body = ctx.json(hint).await?;
-        let id = hex::encode(ctx.idempotency_key(&account_name, &self.cluster.entities)?.0);
-        let request = self.parse_send_request(&account_name, id, body)?;
-        let mut watch = self.cluster.entities.watch(&account_entity(&account_name))?;
-        self.submit_messages(&account_name, std::slice::from_ref(&request), ctx).await?;
-        let deadline = Instant::now() + ADMISSION_TIMEOUT;
-        loop {
-            let row = self.read_message(&account_name, &request.id).await?;
-            let state = row.as_ref().map_or(MessageState::Pending, MessageRow::state);
-            match row.and_then(|row| row.reason) {
-                Some(FailureReason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
-                Some(FailureReason::Blocked) => return Err(codes::BLOCKED.into()),
-                Some(FailureReason::PacketUsed) => return Err(codes::PACKET_ID_IN_USE.into()),
-                Some(FailureReason::EncryptionRequired) => return Err(codes::MUST_BE_SEALED.into()),
-                Some(FailureReason::NodeBusy) => {
-                    return Err(Problem::from(codes::NODE_RATE_LIMITED).retry_after(600));
-                }
-                Some(FailureReason::NodeFull) => {
-                    return Err(Problem::from(codes::NODE_QUEUE_FULL).retry_after(600));
-                }
-                _ => {}
-            }
-            let is_decided = state != MessageState::Pending;
-            if is_decided || tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
-                let body = json!({ "message_id": request.id, "state": state });
-                return Ok(json_response(StatusCode::ACCEPTED, &body));
-            }
-        }
-    }
-
-    /// Handles `POST messages/bulk`: accepts all messages or none. Each message then has its own
-    /// delivery state.
-    pub(crate) async fn send_bulk(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let BulkSendBody { messages } = ctx
-            .json("Send {\"messages\": […]}, where each element is a request body for /messages.")
-            .await?;
-        if !(1..=MAX_BULK_MESSAGES).contains(&messages.len()) {
-            return Err(invalid_field(
-                "messages",
-                "out_of_range",
-                format!("must contain 1 to {MAX_BULK_MESSAGES} messages"),
-            ));
-        }
-        let id = hex::encode(ctx.idempotency_key(&account_name, &self.cluster.entities)?.0);
-        let requests = messages.into_iter().enumerate();
-        let requests = requests.map(|(index, body)| {
-            self.parse_send_request(&account_name, format!("{id}-{index}"), body)
-        });
-        let requests = requests.collect::<Result<Vec<_>, _>>()?;
-        let ids: BTreeSet<_> = requests.iter().map(|request| request.id.as_str()).collect();
-        if ids.len() < requests.len() {
-            return Err(invalid_field(
-                "messages",
-                "invalid",
-                "must not contain the same message_id twice",
-            ));
-        }
-        self.submit_messages(&account_name, &requests, ctx).await?;
-        let accepted = |request: &SendRequest| json!({ "message_id": request.id, "state": MessageState::Pending });
-        let accepted: Vec<_> = requests.iter().map(accepted).collect();
-        Ok(json_response(StatusCode::ACCEPTED, &json!({ "messages": accepted })))
-    }
-
     /// Submits messages for delivery. A message whose id is already stored is not sent again.
     ///
     /// The cluster stores a rejection under the transaction's idempotency key, and returns the same
@@ -164,15 +73,13 @@ impl MessageService {
     async fn submit_messages(
         &self,
         account_name: &str,
-        requests: &[SendRequest],
-        ctx: &RequestContext,
+        requests: &[ValidatedSend],
+        idempotency: &IdempotencyHeader,
     ) -> Result<(), Problem> {
         let body =
             serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
-        let idempotency_key = ctx.idempotency_key(
-            &format!("{account_name} {}", blake3::hash(&body)),
-            &self.cluster.entities,
-        )?;
+        let idempotency_key = idempotency
+            .key(&format!("{account_name} {}", blake3::hash(&body)), &self.cluster.entities)?;
         let send = |txn: &mut Transaction<'_>| {
             send_and_receive::send_idempotent(txn, (account_name, &self.plans), requests)
         };
@@ -188,7 +95,7 @@ impl MessageService {
         account_name: &str,
         id: &str,
     ) -> Result<Option<MessageRow>, Problem> {
-        let read = |txn: &mut Transaction<'_>| get_message(txn, id);
+        let read = |txn: &mut Transaction<'_>| message::get_message(txn, id);
         Ok(self.cluster.read(&account_entity(account_name), read).await?)
     }
 
@@ -197,8 +104,8 @@ impl MessageService {
         &self,
         account: &str,
         id: String,
-        body: SendBody,
-    ) -> Result<SendRequest, Problem> {
+        body: SendRequest,
+    ) -> Result<ValidatedSend, Problem> {
         let to = parse_node_id("target_node_id", &body.target_node_id)?;
         let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
         if hops > MAX_HOPS {
@@ -235,14 +142,14 @@ impl MessageService {
             return Err(invalid_field("message_id", "invalid", detail));
         }
         let contents = match body.text {
-            Some(text) if body.sealed.is_empty() => {
+            Some(text) if body.packets.is_empty() => {
                 self.validate_text(&text)?;
                 vec![PacketContent::plaintext(&format!("{account} {id}"), text)]
             }
-            _ => decode_packets(body.sealed)?,
+            _ => decode_packets(body.packets)?,
         };
         let hops = u8::try_from(hops.min(self.max_hops)).unwrap_or_default();
-        Ok(SendRequest { id, to, contents, hops })
+        Ok(ValidatedSend { id, to, contents, hops })
     }
 
     /// Validates a plaintext message and checks it for blocked words. The check is needed because
@@ -259,60 +166,175 @@ impl MessageService {
         }
     }
 
-    /// Handles `GET messages/{message}`: returns one message.
-    pub(crate) async fn get_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let (id, row) = self.message_from_path(&account_name, ctx).await?;
-        Ok(json_response(StatusCode::OK, &radio_message(&(id, row))))
+    async fn find_message(&self, account_name: &str, id: &str) -> Result<MessageRow, Problem> {
+        if id.len() > MAX_MESSAGE_ID_BYTES {
+            return Err(message_not_found());
+        }
+        self.read_message(account_name, id).await?.ok_or_else(message_not_found)
     }
+}
 
-    /// Handles `DELETE messages/{message}`: deletes a message unless it is still queued.
-    pub(crate) async fn delete_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.auth.authorize(ctx).await?;
-        let id = ctx.path_param("message").unwrap_or_default().to_owned();
-        let delete = |txn: &mut Transaction<'_>| deletion::delete_message(txn, &id);
-        match self.cluster.transact(&account_entity(&account_name), delete).await? {
-            DeleteOutcome::Deleted => {
-                Ok(json_response(StatusCode::OK, &json!({ "message_id": id })))
+/// Sends a message to a radio.
+///
+/// A retry with the same `message_id` or `Idempotency-Key` is safe.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/messages", tag = "Mesh", operation_id = "write_to_radio",
+    params(IdempotencyHeader),
+    request_body = SendRequest,
+    responses(
+        (status = 202, description = "The message was accepted", body = SendResponse),
+        BodyProblems, SendProblems, codes::NODE_UNKNOWN, codes::PACKET_ID_IN_USE,
+        codes::MUST_BE_SEALED, codes::NODE_RATE_LIMITED, codes::NODE_QUEUE_FULL,
+        codes::INVALID_HEADER,
+    ),
+)]
+pub(crate) async fn send_message(
+    State(service): State<Arc<MessageService>>,
+    Extension(token): Extension<VerifiedToken>,
+    idempotency: IdempotencyHeader,
+    Json(body): Json<SendRequest>,
+) -> Result<(StatusCode, Json<SendResponse>), Problem> {
+    let id = hex::encode(idempotency.key(&token.account, &service.cluster.entities)?.0);
+    let request = service.parse_send_request(&token.account, id, body)?;
+    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    service.submit_messages(&token.account, std::slice::from_ref(&request), &idempotency).await?;
+    let deadline = Instant::now() + ADMISSION_TIMEOUT;
+    loop {
+        let row = service.read_message(&token.account, &request.id).await?;
+        let state = row.as_ref().map_or(MessageState::Pending, MessageRow::state);
+        match row.and_then(|row| row.reason) {
+            Some(FailureReason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
+            Some(FailureReason::Blocked) => return Err(codes::BLOCKED.into()),
+            Some(FailureReason::PacketUsed) => return Err(codes::PACKET_ID_IN_USE.into()),
+            Some(FailureReason::EncryptionRequired) => return Err(codes::MUST_BE_SEALED.into()),
+            Some(FailureReason::NodeBusy) => {
+                return Err(Problem::from(codes::NODE_RATE_LIMITED).retry_after(600));
             }
-            DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),
-            DeleteOutcome::NotFound => Err(message_not_found()),
+            Some(FailureReason::NodeFull) => {
+                return Err(Problem::from(codes::NODE_QUEUE_FULL).retry_after(600));
+            }
+            _ => {}
+        }
+        let is_decided = state != MessageState::Pending;
+        if is_decided || tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+            return Ok((
+                StatusCode::ACCEPTED,
+                Json(SendResponse { message_id: request.id, state }),
+            ));
         }
     }
+}
 
-    /// Handles the admin route `GET accounts/{account}/messages/{message}`: returns the delivery
-    /// state without the content.
-    pub(crate) async fn admin_get_message(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self
-            .accounts
-            .resolve_account_or_subject(ctx.path_param("account").unwrap_or_default())
-            .await?;
-        let (id, row) = self.message_from_path(&account_name, ctx).await?;
-        Ok(json_response(StatusCode::OK, &message_status(&id, &row)))
+/// Sends messages to several radios.
+///
+/// If one message is rejected, all are rejected. Each accepted message has its own delivery state.
+#[utoipa::path(
+    post, path = "/api/v1/mesh/messages/bulk", tag = "Mesh", operation_id = "write_to_radios",
+    params(IdempotencyHeader),
+    request_body = BulkSendRequest,
+    responses(
+        (status = 202, description = "The messages were accepted", body = BulkSendResponse),
+        BodyProblems, SendProblems, codes::API_PLAN_REQUIRED, codes::INVALID_HEADER,
+    ),
+)]
+pub(crate) async fn send_bulk(
+    State(service): State<Arc<MessageService>>,
+    Extension(token): Extension<VerifiedToken>,
+    idempotency: IdempotencyHeader,
+    Json(BulkSendRequest { messages }): Json<BulkSendRequest>,
+) -> Result<(StatusCode, Json<BulkSendResponse>), Problem> {
+    if !(1..=MAX_BULK_MESSAGES).contains(&messages.len()) {
+        return Err(invalid_field(
+            "messages",
+            "out_of_range",
+            format!("must contain 1 to {MAX_BULK_MESSAGES} messages"),
+        ));
     }
+    let id = hex::encode(idempotency.key(&token.account, &service.cluster.entities)?.0);
+    let requests = messages.into_iter().enumerate();
+    let requests = requests.map(|(index, body)| {
+        service.parse_send_request(&token.account, format!("{id}-{index}"), body)
+    });
+    let requests = requests.collect::<Result<Vec<_>, _>>()?;
+    let ids: BTreeSet<_> = requests.iter().map(|request| request.id.as_str()).collect();
+    if ids.len() < requests.len() {
+        return Err(invalid_field(
+            "messages",
+            "invalid",
+            "must not contain the same message_id twice",
+        ));
+    }
+    service.submit_messages(&token.account, &requests, &idempotency).await?;
+    let accepted = |request: ValidatedSend| SendResponse {
+        message_id: request.id,
+        state: MessageState::Pending,
+    };
+    let messages = requests.into_iter().map(accepted).collect();
+    Ok((StatusCode::ACCEPTED, Json(BulkSendResponse { messages })))
+}
 
-    async fn message_from_path(
-        &self,
-        account_name: &str,
-        ctx: &RequestContext,
-    ) -> Result<(String, MessageRow), Problem> {
-        let id = ctx.path_param("message").unwrap_or_default();
-        let row = if id.len() <= MAX_MESSAGE_ID_BYTES {
-            self.read_message(account_name, id).await?
-        } else {
-            None
-        };
-        Ok((id.to_owned(), row.ok_or_else(message_not_found)?))
+/// Returns a message.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/messages/{message_id}", tag = "Mesh",
+    operation_id = "get_radio_message",
+    params(("message_id", description = "The id of the message")),
+    responses(
+        (status = 200, description = "The message in its current state", body = RadioMessage),
+        codes::NOT_FOUND,
+    ),
+)]
+pub(crate) async fn get_message(
+    State(service): State<Arc<MessageService>>,
+    Extension(token): Extension<VerifiedToken>,
+    Path(id): Path<String>,
+) -> Result<Json<RadioMessage>, Problem> {
+    let row = service.find_message(&token.account, &id).await?;
+    Ok(Json(radio_message(&(id, row))))
+}
+
+/// Deletes a message, unless it still waits for a gateway to transmit it.
+#[utoipa::path(
+    delete, path = "/api/v1/mesh/messages/{message_id}", tag = "Mesh",
+    operation_id = "delete_radio_message",
+    params(("message_id", description = "The id of the message")),
+    responses(
+        (status = 200, description = "The message was deleted", body = DeletedRadioMessage),
+        codes::NOT_FOUND, codes::MESSAGE_PENDING,
+    ),
+)]
+pub(crate) async fn delete_message(
+    State(service): State<Arc<MessageService>>,
+    Extension(token): Extension<VerifiedToken>,
+    Path(id): Path<String>,
+) -> Result<Json<DeletedRadioMessage>, Problem> {
+    let delete = |txn: &mut Transaction<'_>| deletion::delete_message(txn, &id);
+    match service.cluster.transact(&account_entity(&token.account), delete).await? {
+        DeleteOutcome::Deleted => Ok(Json(DeletedRadioMessage { message_id: id })),
+        DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),
+        DeleteOutcome::NotFound => Err(message_not_found()),
     }
+}
+
+/// Returns the delivery status of an account's message, without its content.
+#[utoipa::path(
+    get, path = "/admin/v1/mesh/accounts/{account}/messages/{message_id}", tag = "Mesh",
+    operation_id = "mesh_get_message_status",
+    params(
+        ("account", description = "The account id, or the `sub` claim of an external token"),
+        ("message_id", description = "The id of the message"),
+    ),
+    responses(
+        (status = 200, description = "The delivery status", body = MessageStatus),
+        codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn admin_get_message(
+    State(service): State<Arc<MessageService>>,
+    Path((account, id)): Path<(String, String)>,
+) -> Result<Json<MessageStatus>, Problem> {
+    let account_name = service.accounts.resolve_account_or_subject(&account).await?;
+    let row = service.find_message(&account_name, &id).await?;
+    Ok(Json(message_status(&id, &row)))
 }
 
 fn message_not_found() -> Problem {

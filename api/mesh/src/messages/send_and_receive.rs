@@ -45,7 +45,7 @@ const MAX_TEXT_BYTES: usize = 200;
 
 /// A validated request to send a message to a radio.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct SendRequest {
+pub(crate) struct ValidatedSend {
     /// Id of the message to send. It must be unique among the account's messages.
     pub(crate) id: String,
     /// Node number of the target radio.
@@ -100,7 +100,7 @@ pub(crate) enum SendError {
 pub(crate) fn send(
     txn: &mut Transaction<'_>,
     (account_name, plans): (&str, &PlanCatalog),
-    requests: &[SendRequest],
+    requests: &[ValidatedSend],
 ) -> Result<(), SendError> {
     let mut new_requests = Vec::new();
     for request in requests {
@@ -172,7 +172,7 @@ pub(crate) fn send(
 pub(crate) fn send_idempotent(
     txn: &mut Transaction<'_>,
     sender: (&str, &PlanCatalog),
-    requests: &[SendRequest],
+    requests: &[ValidatedSend],
 ) -> Result<Result<(), SendError>, SendError> {
     match send(txn, sender, requests) {
         Err(
@@ -206,7 +206,7 @@ fn request_delivery(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
     (account_name, node): (&str, &VirtualNode),
-    request: &SendRequest,
+    request: &ValidatedSend,
 ) {
     let VirtualNode { number, key, name } = node.clone();
     let delivery = DeliveryRequest {

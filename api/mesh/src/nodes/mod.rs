@@ -4,7 +4,7 @@ mod gateway_selection;
 mod opt_out;
 pub(crate) mod radio_delivery;
 mod reply_target;
-mod routes;
+pub(crate) mod routes;
 
 pub(crate) use opt_out::apply_command;
 pub(crate) use radio_delivery::NodeHandler;

@@ -583,7 +583,7 @@ mod tests {
     use crate::{
         accounts::lifecycle::set_node,
         gateways,
-        messages::send_and_receive::{SendRequest, send},
+        messages::send_and_receive::{ValidatedSend, send},
         model::{
             account::VirtualNode,
             blocklist::{ALL_WEB_USERS, BlockChange},
@@ -669,7 +669,7 @@ mod tests {
         });
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         world.transact(&node_entity(8), |txn| record_heard(txn, &payload, (rx, true))).unwrap();
-        let requests = [SendRequest { id: "m".into(), to: 8, contents: vec![content], hops: 3 }];
+        let requests = [ValidatedSend { id: "m".into(), to: 8, contents: vec![content], hops: 3 }];
         let send =
             |txn: &mut Transaction<'_>| send(txn, ("alice", &PlanCatalog::default()), &requests);
         world.transact(&alice, send).unwrap();

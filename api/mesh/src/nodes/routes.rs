@@ -2,24 +2,25 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use axum::{extract::State, response::IntoResponse as _};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_mesh_wire::NodeNum;
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
-use http::StatusCode;
-use serde_json::{Value, json};
+use heliograph_mesh_wire::{
+    NodeNum,
+    api::{Radio, RadioList},
+};
+use heliograph_server::{HttpResponse, Json, Problem};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
-    auth::TokenAuthenticator,
     cluster::ClusterClient,
     codes, gateways,
     model::{
         gateway::{gateway_entity, gateway_list_entity},
         node::{GeoPosition, NodeRow, NodeUser, node_entity},
     },
-    request::parse_node_id,
+    request::NodePath,
 };
 
 /// Maximum number of gateway neighbor lists that are read concurrently.
@@ -37,42 +38,36 @@ struct RadioSummary {
     supports_text: bool,
 }
 
+impl RadioSummary {
+    fn into_radio(self, number: u32) -> Radio {
+        let degrees = |number: i32| f64::from(number) / 1e7;
+        Radio {
+            node_id: NodeNum(number),
+            long_name: self.user.long_name,
+            short_name: self.user.short_name,
+            public_key: self.user.key.map(|key| STANDARD.encode(key)),
+            last_heard: self.last_heard_ms / 1000,
+            hops: self.hops,
+            gateways: self.gateway_count,
+            supports_text: self.supports_text,
+            position: self.position.map(|at| [at.latitude, at.longitude].map(degrees)),
+        }
+    }
+}
+
 /// Lists the public radios.
 pub(crate) struct NodeService {
     cluster: Arc<ClusterClient>,
-    auth: Arc<TokenAuthenticator>,
     /// The cached list of reachable radios and the time when it was built.
-    node_list_cache: Mutex<Option<(Instant, Arc<Value>)>>,
+    node_list_cache: Mutex<Option<(Instant, Arc<RadioList>)>>,
 }
 
 impl NodeService {
-    pub(crate) fn new(cluster: Arc<ClusterClient>, auth: Arc<TokenAuthenticator>) -> Self {
-        Self { cluster, auth, node_list_cache: Mutex::new(None) }
+    pub(crate) fn new(cluster: Arc<ClusterClient>) -> Self {
+        Self { cluster, node_list_cache: Mutex::new(None) }
     }
 
-    /// Handles `GET nodes`: lists the radios that are in range of a gateway and have agreed to be
-    /// listed publicly.
-    pub(crate) async fn list_nodes(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        self.auth.authorize(ctx).await?;
-        // Hold the lock while rebuilding the cached list of radios, so that concurrent requests
-        // wait for the result instead of each rebuilding the list.
-        let mut cache = self.node_list_cache.lock().await;
-        let nodes = match &*cache {
-            Some((cached_at, nodes)) if cached_at.elapsed() < NODE_LIST_TTL => Arc::clone(nodes),
-            _ => {
-                let nodes = Arc::new(json!({ "nodes": self.collect_nodes().await? }));
-                *cache = Some((Instant::now(), Arc::clone(&nodes)));
-                nodes
-            }
-        };
-        drop(cache);
-        Ok(json_response(StatusCode::OK, &*nodes))
-    }
-
-    async fn collect_nodes(&self) -> Result<Vec<Value>, Problem> {
+    async fn collect_nodes(&self) -> Result<Vec<Radio>, Problem> {
         let deadline = self.cluster.deadline();
         let list = gateway_list_entity();
         let gateway_list = self
@@ -116,45 +111,60 @@ impl NodeService {
         }
         let mut nodes: Vec<_> = nodes.into_iter().collect();
         nodes.sort_by_key(|(_, summary)| std::cmp::Reverse(summary.last_heard_ms));
-        Ok(nodes.iter().map(|(number, summary)| radio_json(*number, summary)).collect())
-    }
-
-    /// Handles `GET nodes/{node}`: returns one public radio.
-    pub(crate) async fn get_node(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.auth.authorize(ctx).await?;
-        let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let radio = self.cluster.read(&node_entity(number), read).await?;
-        let radio = radio.unwrap_or_default();
-        let user = radio.user.filter(NodeUser::is_public);
-        let (Some(user), Some(last)) = (user, radio.heard_by.first()) else {
-            return Err(codes::NODE_UNKNOWN.into());
-        };
-        let radio = RadioSummary {
-            user,
-            last_heard_ms: last.at_ms,
-            hops: last.rx.hops,
-            gateway_count: radio.heard_by.len(),
-            position: radio.position,
-            supports_text: radio.heard_by.iter().any(|sighting| sighting.supports_text),
-        };
-        Ok(json_response(StatusCode::OK, &radio_json(number, &radio)))
+        Ok(nodes.into_iter().map(|(number, summary)| summary.into_radio(number)).collect())
     }
 }
 
-fn radio_json(number: u32, summary: &RadioSummary) -> Value {
-    let degrees = |number: i32| f64::from(number) / 1e7;
-    let position_json =
-        |position: GeoPosition| json!([degrees(position.latitude), degrees(position.longitude)]);
-    json!({
-        "node_id": NodeNum(number),
-        "long_name": summary.user.long_name,
-        "short_name": summary.user.short_name,
-        "public_key": summary.user.key.map(|key| STANDARD.encode(key)),
-        "last_heard": summary.last_heard_ms / 1000,
-        "hops": summary.hops,
-        "gateways": summary.gateway_count,
-        "takes_texts": summary.supports_text,
-        "position": summary.position.map(position_json),
-    })
+/// Lists the radios that are in range of a gateway and have agreed to be listed publicly.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/nodes", tag = "Mesh", operation_id = "list_radios",
+    responses((status = 200, description = "The radios", body = RadioList)),
+)]
+pub(crate) async fn list_nodes(
+    State(service): State<Arc<NodeService>>,
+) -> Result<HttpResponse, Problem> {
+    // Hold the lock while rebuilding the cached list of radios, so that concurrent requests
+    // wait for the result instead of each rebuilding the list.
+    let mut cache = service.node_list_cache.lock().await;
+    let nodes = match &*cache {
+        Some((cached_at, nodes)) if cached_at.elapsed() < NODE_LIST_TTL => Arc::clone(nodes),
+        _ => {
+            let nodes = Arc::new(RadioList { nodes: service.collect_nodes().await? });
+            *cache = Some((Instant::now(), Arc::clone(&nodes)));
+            nodes
+        }
+    };
+    drop(cache);
+    Ok(Json(&*nodes).into_response())
+}
+
+/// Returns a publicly listed radio.
+#[utoipa::path(
+    get, path = "/api/v1/mesh/nodes/{node_id}", tag = "Mesh", operation_id = "get_radio",
+    params(NodePath),
+    responses(
+        (status = 200, description = "The radio", body = Radio),
+        codes::NODE_UNKNOWN, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn get_node(
+    State(service): State<Arc<NodeService>>,
+    NodePath(number): NodePath,
+) -> Result<Json<Radio>, Problem> {
+    let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+    let radio = service.cluster.read(&node_entity(number), read).await?;
+    let radio = radio.unwrap_or_default();
+    let user = radio.user.filter(NodeUser::is_public);
+    let (Some(user), Some(last)) = (user, radio.heard_by.first()) else {
+        return Err(codes::NODE_UNKNOWN.into());
+    };
+    let radio = RadioSummary {
+        user,
+        last_heard_ms: last.at_ms,
+        hops: last.rx.hops,
+        gateway_count: radio.heard_by.len(),
+        position: radio.position,
+        supports_text: radio.heard_by.iter().any(|sighting| sighting.supports_text),
+    };
+    Ok(Json(radio.into_radio(number)))
 }

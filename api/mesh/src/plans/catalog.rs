@@ -1,5 +1,6 @@
 //! The plans that the operator has configured.
 
+use heliograph_mesh_wire::api::PlanInfo;
 use serde::{Deserialize, Serialize};
 
 use super::amount::Amount;
@@ -38,6 +39,14 @@ impl Plan {
     /// Returns the plan's price per month, or `None` if the plan cannot be bought.
     pub(crate) fn price(&self) -> Option<Amount> {
         self.price.as_ref()?.parse().ok().filter(|price| *price > Amount(0))
+    }
+}
+
+impl From<&Plan> for PlanInfo {
+    fn from(plan: &Plan) -> Self {
+        let Plan { messages, answers, nodes, members, api, .. } = *plan;
+        let price = plan.price().map(|price| price.to_string());
+        Self { name: plan.name.clone(), messages, answers, nodes, members, api, price }
     }
 }
 

@@ -7,10 +7,10 @@ pub(crate) mod grants;
 pub(crate) mod members;
 pub(crate) mod quota;
 pub(crate) mod refunds;
-mod routes;
+pub(crate) mod routes;
 
 pub(crate) use amount::Amount;
 pub use catalog::Plan;
 pub(crate) use catalog::PlanCatalog;
 pub(crate) use quota::QuotaError;
-pub(crate) use routes::{PlanService, plan_json};
+pub(crate) use routes::PlanService;

@@ -7,7 +7,7 @@
 
 mod dispatcher;
 pub(crate) mod retry_and_disable;
-mod routes;
+pub(crate) mod routes;
 mod rows;
 
 pub(crate) use dispatcher::WebhookDispatcher;

@@ -60,7 +60,7 @@ impl Fixture {
         id: &str,
         contents: Vec<PacketContent>,
     ) -> Result<MessageState, SendError> {
-        let request = SendRequest { id: id.into(), to: RADIO, contents, hops: 3 };
+        let request = ValidatedSend { id: id.into(), to: RADIO, contents, hops: 3 };
         self.0.transact(&account_entity("alice"), |txn| {
             send(txn, ("alice", &self.1), std::slice::from_ref(&request))
         })?;
@@ -429,13 +429,13 @@ fn block_by_either_side_stops_messages() {
 #[test]
 fn bulk_send_is_all_or_nothing() {
     let mut mesh = Fixture::new(&[9]);
-    let request = |number: u32, to| SendRequest {
+    let request = |number: u32, to| ValidatedSend {
         id: format!("m{number}"),
         to,
         contents: vec![PacketContent::encrypted(100 + number, vec![7; 40])],
         hops: 3,
     };
-    let send_all = |mesh: &mut Fixture, requests: &[SendRequest]| {
+    let send_all = |mesh: &mut Fixture, requests: &[ValidatedSend]| {
         let plans = mesh.1.clone();
         mesh.0.transact(&account_entity("alice"), |txn| send(txn, ("alice", &plans), requests))
     };

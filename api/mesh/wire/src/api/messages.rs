@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{
     ToSchema,
-    openapi::{ObjectBuilder, Type, schema::SchemaType},
+    openapi::{ObjectBuilder, OneOfBuilder, Type},
 };
 
 use crate::NodeNum;
@@ -66,10 +66,11 @@ pub struct SendRequest {
     pub want_ack: Option<bool>,
 }
 
-fn want_ack_schema() -> ObjectBuilder {
-    ObjectBuilder::new()
-        .schema_type(SchemaType::from_iter([Type::Boolean, Type::Null]))
-        .enum_values(Some([Some(true), None]))
+/// Allows true and null. A single `enum` of both would break openapi-python-client.
+fn want_ack_schema() -> OneOfBuilder {
+    OneOfBuilder::new()
+        .item(ObjectBuilder::new().schema_type(Type::Boolean).enum_values(Some([true])))
+        .item(ObjectBuilder::new().schema_type(Type::Null))
         .description(Some("Must be true, because every message requires an acknowledgment."))
 }
 
@@ -116,7 +117,6 @@ pub struct MessageStatus {
     /// The radio that sent or receives the message.
     pub node_id: NodeNum,
     /// The direction of the message.
-    #[schema(inline)]
     pub direction: Direction,
     /// The current delivery state.
     pub state: MessageState,
@@ -199,7 +199,6 @@ pub struct StateChange {
     /// When the state changed, in Unix milliseconds.
     pub at: u64,
     /// The party that reported the state.
-    #[schema(inline)]
     pub evidence: Evidence,
 }
 
@@ -252,6 +251,7 @@ pub struct ConversationPage {
 /// The direction of a message: `in` from a radio, or `out` to a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
+#[schema(as = RadioMessageDirection)]
 pub enum Direction {
     /// From a radio to the account.
     In,
@@ -262,6 +262,7 @@ pub enum Direction {
 /// The party that reported a delivery state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
+#[schema(as = RadioStateEvidence)]
 pub enum Evidence {
     /// The cluster.
     Relay,

@@ -52,7 +52,7 @@ pub struct WebhookList {
 pub struct WebhookReplayRequest {
     /// Resend all changes whose sequence number (`seq`) is greater than this value.
     #[serde(default)]
-    #[schema(default = 0)]
+    #[schema(value_type = usize, default = 0)]
     pub after: u64,
 }
 
