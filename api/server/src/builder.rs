@@ -122,12 +122,6 @@ impl ServerBuilder<'_> {
         metrics.register();
     }
 
-    /// Merges a JSON fragment with `paths`, `components` and `tags` into the node's OpenAPI
-    /// document.
-    pub fn add_openapi(&mut self, fragment: &str) {
-        self.registrations.client_routes.document.fragments.push(fragment.to_owned());
-    }
-
     /// Serves TLS connections on the client port that negotiate `protocol` through ALPN.
     pub fn serve_tls_protocol<F>(
         &mut self,

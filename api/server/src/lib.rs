@@ -96,7 +96,6 @@ pub use http::{
     extract::{IdempotencyHeader, Json, Path, Query},
     html::{page_response, preferred_language},
     json_numbers::exact_integer,
-    legacy::{RequestContext, RouteHandler},
     request_body::{RequestBody, check_content_length, has_body},
     routes::{AuditEvent, DuplicateRegistration, Routes},
     upgrade::UpgradeRequest,
@@ -117,9 +116,7 @@ pub use metrics::MetricSet;
 pub use problem_code::ProblemCode;
 #[doc(hidden)]
 pub use problem_code::ProblemCodeInfo;
-pub use response::build::{
-    HttpResponse, JSON_CONTENT_TYPE, bytes_response, json_response, sse_response,
-};
+pub use response::build::{HttpResponse, JSON_CONTENT_TYPE, bytes_response, sse_response};
 pub use response::{
     body::{BodyError, stream_response},
     problem::{FieldError, Problem},

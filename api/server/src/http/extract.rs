@@ -9,9 +9,8 @@ use http::{StatusCode, request::Parts};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    FieldError, Problem, codes,
+    FieldError, JSON_CONTENT_TYPE, Problem, bytes_response, codes,
     http::{json_numbers::normalize_integers, request_body::RequestBody},
-    json_response,
 };
 
 /// Maximum length of an idempotency key. A UUID takes 36 bytes.
@@ -66,7 +65,8 @@ impl<T: DeserializeOwned, S: Sync> OptionalFromRequest<S> for Json<T> {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        json_response(StatusCode::OK, &self.0)
+        let body = serde_json::to_vec(&self.0).expect("response types serialize to JSON");
+        bytes_response(StatusCode::OK, JSON_CONTENT_TYPE, body)
     }
 }
 
@@ -143,8 +143,12 @@ impl IdempotencyHeader {
             None => Ok(entities.new_idempotency_key()),
         }
     }
+}
 
-    pub(crate) fn parse(parts: &Parts) -> Result<Self, Problem> {
+impl<S: Sync> FromRequestParts<S> for IdempotencyHeader {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         let Some(key) = parts.headers.get("idempotency-key") else { return Ok(Self(None)) };
         let key =
             key.to_str().ok().filter(|key| (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()));
@@ -157,13 +161,5 @@ impl IdempotencyHeader {
         // wrong result.
         let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |uri| &uri.0);
         Ok(Self(Some(format!("{} {} {}", parts.method, uri.path(), key.ok_or_else(invalid)?))))
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for IdempotencyHeader {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        Self::parse(parts)
     }
 }

@@ -7,7 +7,6 @@ pub(crate) mod dispatcher;
 pub(crate) mod extract;
 pub(crate) mod html;
 pub(crate) mod json_numbers;
-pub(crate) mod legacy;
 pub(crate) mod openapi;
 pub(crate) mod request_body;
 pub(crate) mod routes;

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use http::Method;
-use serde_json::{Map, Value};
 use utoipa::{
     PartialSchema as _,
     openapi::{
@@ -36,7 +35,6 @@ const GUARD_PROBLEMS: &[ProblemCode] =
 pub(crate) struct Document {
     api: OpenApi,
     operation_ids: HashSet<String>,
-    pub(crate) fragments: Vec<String>,
 }
 
 impl Document {
@@ -95,7 +93,7 @@ impl Document {
             }
             group_problems(responses);
         }
-        render_with_fragments(&api, &self.fragments)
+        serde_json::to_vec(&api).expect("an OpenAPI document serializes to JSON").into()
     }
 }
 
@@ -155,29 +153,6 @@ fn group_problems(responses: &mut Responses) {
             }
             (Some(_), _) => {}
             (None, response) => drop(responses.insert(status.to_owned(), response)),
-        }
-    }
-}
-
-/// Serializes `api` together with hand-written fragments.
-fn render_with_fragments(api: &impl serde::Serialize, fragments: &[String]) -> Bytes {
-    let Ok(Value::Object(mut document)) = serde_json::to_value(api) else {
-        panic!("an OpenAPI document is a JSON object")
-    };
-    for fragment in fragments {
-        merge(&mut document, serde_json::from_str(fragment).expect("the fragment is valid"), 0);
-    }
-    Value::Object(document).to_string().into()
-}
-
-fn merge(target: &mut Map<String, Value>, fragment: Map<String, Value>, depth: u8) {
-    for (name, value) in fragment {
-        match (target.get_mut(&name), value) {
-            (Some(Value::Object(existing)), Value::Object(added)) if depth < 2 => {
-                merge(existing, added, depth + 1);
-            }
-            (Some(Value::Array(existing)), Value::Array(added)) => existing.extend(added),
-            (_, value) => drop(target.insert(name, value)),
         }
     }
 }

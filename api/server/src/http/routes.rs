@@ -2,11 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use axum::{
-    Router,
-    handler::Handler,
-    routing::{MethodRouter, get},
-};
+use axum::{Router, handler::Handler, routing::get};
 use heliograph_websocket as websocket;
 use http::{HeaderValue, Method, request::Parts};
 use utoipa::openapi::OpenApi;
@@ -147,7 +143,8 @@ impl Routes<'_> {
         state: &S,
         handler: impl Handler<T, S>,
     ) -> &mut Self {
-        self.insert_one(Method::GET, path, name, get(handler).with_state(state.clone()))
+        let router = Router::new().route(path, get(handler)).with_state(state.clone());
+        self.insert(name, &[(Method::GET, path.to_owned())], router)
     }
 
     /// Adds tags, security schemes and other components to the port's OpenAPI document.
@@ -232,16 +229,6 @@ impl Routes<'_> {
             self.record_conflict("the port's audit sink".to_owned());
         }
         self
-    }
-
-    pub(crate) fn insert_one(
-        &mut self,
-        method: Method,
-        path: &str,
-        name: &'static str,
-        handler: MethodRouter,
-    ) -> &mut Self {
-        self.insert(name, &[(method, path.to_owned())], Router::new().route(path, handler))
     }
 
     /// Merges `router`, which serves `operations`, into the port's router.

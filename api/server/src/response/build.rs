@@ -3,7 +3,6 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
-use serde::Serialize;
 
 use crate::BodyError;
 
@@ -13,15 +12,6 @@ pub type HttpResponse = Response<Body>;
 /// The `Content-Type` of JSON responses. JSON is always UTF-8, but some clients assume Latin-1
 /// unless the charset is named.
 pub const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
-
-/// Builds a JSON response.
-pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
-    bytes_response(
-        status,
-        JSON_CONTENT_TYPE,
-        serde_json::to_vec(value).expect("response types serialize to JSON"),
-    )
-}
 
 /// Builds a Server-Sent Events response (WHATWG HTML, section 9.2). The caller must account for the
 /// memory of the events.
