@@ -154,7 +154,8 @@ fn dev_rejects_changed_node_count() {
     fs::write(
         dir.path().join("dev.json"),
         format!(
-            r#"{{"format":1,"cluster_id":"{}","nodes":[{{"id":1,"peer_port":20001}}]}}"#,
+            r#"{{"format":1,"cluster_id":"{}","nodes":[{{"id":1,"peer_port":20001,
+            "admin_port":20002,"mqtt_port":20003,"mosaic_port":20004}}]}}"#,
             "00".repeat(16)
         ),
     )

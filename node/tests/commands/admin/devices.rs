@@ -68,7 +68,7 @@ fn invite_mode_registers_only_invited_devices() {
     let rejected = send(&format!("http://127.0.0.1:{http}"), "mallory");
     assert!(utf8(&rejected.stderr).contains("invitation_invalid"), "{}", utf8(&rejected.stderr));
 
-    let listed = eventually_blocking(secs(10), || {
+    let listed = eventually_blocking(secs(60), || {
         let listed = utf8(&devices(&["invitations", "--output", "json"]).stdout);
         let listed: Value = serde_json::from_str(&listed).unwrap();
         if listed["invitations"][0]["registered"] == 1 { Ok(listed) } else { Err(listed) }

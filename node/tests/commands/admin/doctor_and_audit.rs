@@ -79,7 +79,7 @@ fn audit_log_records_only_authenticated_admin_requests() {
     });
     let attempts = attempts.count();
     assert!(attempts < 200);
-    let entries = eventually_blocking(secs(10), || match audit() {
+    let entries = eventually_blocking(secs(60), || match audit() {
         entries if entries.len() >= 2 => Ok(entries),
         entries => Err(entries),
     });

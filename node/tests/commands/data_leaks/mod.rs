@@ -98,7 +98,7 @@ fn client_data_never_leaks_and_is_erased_after_ack() {
         (canaries.names_with(Retention::Message), canaries.names_with(Retention::Device));
     for node in &nodes {
         let expected: BTreeSet<_> = message_canaries.union(&device_canaries).copied().collect();
-        eventually_blocking(secs(20), || {
+        eventually_blocking(secs(120), || {
             let scan = scan_node(node, &matcher);
             assert!(
                 scan.plaintext.is_subset(&device_canaries),

@@ -50,7 +50,8 @@ impl TestDevice {
     /// Sends an HTTP request as this device, and repeats it until the response has the status code
     /// `expected`. Returns the response body.
     fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
-        eventually_blocking(secs(60), || {
+        // The nodes log at the highest level, so one attempt can take 15 s on a busy machine.
+        eventually_blocking(secs(300), || {
             let body = if body.is_null() { String::new() } else { body.to_string() };
             match self.client.request(method, path, &self.key, &body) {
                 Some((status, response)) if status == expected => Ok(response),

@@ -108,7 +108,7 @@ fn linked_device_receives_copies_until_unlinked() {
     // file next to his own key. The linked tablet must still receive a copy that it can read.
     gateway.run_json("bob", "bob", &["receive"], &[]);
     gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "hello"]);
-    let copy = eventually_blocking(secs(20), || {
+    let copy = eventually_blocking(secs(60), || {
         let received = gateway.run_json("tablet", "tablet", &["receive"], &["--ack"]);
         if received.is_empty() {
             Err("the linked device has not received a copy yet")

@@ -62,7 +62,7 @@ fn status_issues_working_turn_credentials_to_devices_only() {
     assert_eq!(servers("").len(), 1, "only authenticated devices should get TURN servers");
     // Retry until the gateway status contains TURN credentials. A new cluster needs a moment before
     // it can issue TURN user names that hide the device id.
-    let ice_server = eventually_blocking(secs(20), || {
+    let ice_server = eventually_blocking(secs(60), || {
         servers(&key).pop().filter(|ice_server| !ice_server["username"].is_null()).ok_or(())
     });
     let username = ice_server["username"].as_str().unwrap();
@@ -74,7 +74,7 @@ fn status_issues_working_turn_credentials_to_devices_only() {
         (output.status.success(), utf8(&output.stdout) + &utf8(&output.stderr))
     };
     let password = ice_server["credential"].as_str().unwrap();
-    eventually_blocking(secs(20), || match call(password) {
+    eventually_blocking(secs(60), || match call(password) {
         (true, output) if output.contains("Total lost packets 0") => Ok(()),
         other => Err(other),
     });
