@@ -11,7 +11,6 @@ const FOLDERS: [&str; 9] = [
     "helm/",
     "node/",
     "storage/",
-    "tasks/",
     "transport/",
 ];
 

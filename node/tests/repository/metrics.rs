@@ -15,9 +15,9 @@ const CRATES: [&str; 13] = [
     "api/websocket",
     "cluster",
     "cluster/api",
+    "cluster/tasks",
     "node",
     "storage",
-    "tasks",
     "transport",
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
