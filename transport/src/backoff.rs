@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use rand::Rng;
+use rand::RngExt;
 
 /// Maximum delay, including jitter. With 2 s, a node that returns after a long outage reconnects
 /// within the time of one election.
@@ -24,7 +24,7 @@ pub(crate) struct Backoff(Option<ExponentialBackoff>);
 
 impl Backoff {
     /// Returns the delay before the next attempt.
-    pub(crate) fn next_delay(&mut self, rng: &mut impl Rng) -> Duration {
+    pub(crate) fn next_delay(&mut self, rng: &mut impl RngExt) -> Duration {
         let delays = self.0.get_or_insert_with(|| POLICY.with_jitter_seed(rng.random()).build());
         delays.next().expect("the backoff has no attempt limit")
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     accounts::lifecycle::{allocate_packet_ids, set_node},

@@ -7,7 +7,7 @@ use heliograph_cluster_api::entities::{
     ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, Transaction,
 };
 use heliograph_testkit::TestEntity;
-use rand::{Rng as _, rngs::StdRng};
+use rand::{RngExt as _, rngs::StdRng};
 
 use crate::{
     accounts::AccountHandler,

@@ -3,7 +3,7 @@
 
 use std::{fmt, time::Duration};
 
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
 /// The number of times that a datagram is delivered when the faulty link duplicates it.

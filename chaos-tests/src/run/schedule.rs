@@ -2,7 +2,7 @@
 //! targets. The choices depend only on the random seed and on the current leader of the metadata
 //! group.
 
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
 use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
 use crate::faults::{Fault, UnsyncedWrites};

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use crate::history::MessageNumber;
 

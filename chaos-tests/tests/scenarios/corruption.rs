@@ -24,7 +24,7 @@ use heliograph_chaos_tests::{
     workload::WorkloadConfig,
 };
 use heliograph_testkit::eventually;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 use tokio::time::Instant;
 

@@ -16,7 +16,7 @@ use heliograph_chaos_tests::{
     workload::WorkloadConfig,
 };
 use hyper::StatusCode;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use heliograph_chaos_tests::{
     checker::Expectation, cluster::ClusterOptions, faults::UnsyncedWrites, history::Fault,
     scenario::Scenario, workload::WorkloadConfig,
 };
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::support::{RunParams, assert_passed};
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::metadata_client::{MetadataClient, ProposeResult};

@@ -9,8 +9,7 @@ use openraft_rt::{
     watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender},
 };
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
-use rand::RngCore as _;
-use rand_core::{Rng as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 
 use crate::watch::{Receiver, Ref, Sender};
@@ -37,7 +36,7 @@ impl RaftRng {
     }
 }
 
-impl rand_core::TryRng for RaftRng {
+impl rand::TryRng for RaftRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -223,7 +222,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use rand_core::TryRng;
+    use rand::TryRng;
 
     use super::*;
 

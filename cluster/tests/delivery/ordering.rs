@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{Accepted, FetchOptions, RelayError, model::Priority};
 use heliograph_transport::{BoxFuture, NodeId};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::sync::Notify;
 
 use crate::{

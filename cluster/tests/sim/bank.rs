@@ -22,7 +22,7 @@ use heliograph_cluster_api::{
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_testkit::eventually;
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 

@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
     RegistrationProof, Relay,
     model::{DeviceId, Message, MessageId, Priority},
 };
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::checker::DeliveryChecker;

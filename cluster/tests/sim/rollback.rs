@@ -10,7 +10,7 @@ use heliograph_cluster_api::admin::{
     SalvageAction::{Discard, ForceDiscard, Replay},
 };
 use heliograph_testkit::{eventually, secs};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};

@@ -3,16 +3,8 @@
 use std::{fs, path::Path};
 
 /// The top-level folders with which a path in the repository starts.
-const FOLDERS: [&str; 9] = [
-    "api/",
-    "chaos-tests/",
-    "cluster/",
-    "docs/",
-    "helm/",
-    "node/",
-    "storage/",
-    "transport/",
-];
+const FOLDERS: [&str; 9] =
+    ["api/", "chaos-tests/", "cluster/", "docs/", "helm/", "node/", "storage/", "transport/"];
 
 /// Returns the paths that `text` quotes in backticks. Patterns such as `api/*` are skipped.
 fn quoted_paths(text: &str) -> impl Iterator<Item = &str> {

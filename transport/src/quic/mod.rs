@@ -27,7 +27,7 @@ use bytes::Bytes;
 use heliograph_tasks::Supervisor;
 use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Endpoint, Incoming, VarInt};
-use rand::{SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
 use tokio::{
     sync::{Semaphore, watch},
     time::{Duration, Instant, timeout},
@@ -144,7 +144,7 @@ impl QuicNetwork {
             tasks: Supervisor::new(shutdown.clone()),
             peer_tasks: Supervisor::default(),
             shutdown,
-            rng: Mutex::new(StdRng::from_os_rng()),
+            rng: Mutex::new(rand::make_rng()),
             metrics: Arc::new(Metrics::new()),
         });
         let tripwires = Arc::clone(&shared.tripwires);

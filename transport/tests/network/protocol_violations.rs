@@ -13,7 +13,7 @@ use crate::support::{
 use bytes::Bytes;
 use heliograph_transport::{Lane, NodeId, PeerEvent, identity::node_dns_name};
 use quinn::ConnectionError;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

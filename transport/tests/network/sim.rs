@@ -11,7 +11,7 @@ use bytes::Bytes;
 use heliograph_transport::{
     CallError, Lane, Network, NodeId, NotifyError, PeerEvent, SimConfig, SimFabric,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, advance, sleep};
 
 const ONE: NodeId = NodeId(1);

@@ -116,7 +116,7 @@ impl ExternalIssuers {
         let header = jsonwebtoken::decode_header(token).ok()?;
         let key = match (&entry.config.keys, header.alg) {
             (IssuerKeys::Secret(secret), Algorithm::HS256) => {
-                DecodingKey::from_secret(secret.as_bytes())
+                DecodingKey::from_secret(secret.as_bytes()).ok()?
             }
             (IssuerKeys::Url(url), Algorithm::EdDSA | Algorithm::ES256 | Algorithm::RS256) => {
                 self.decoding_key(entry, url, header.kid.as_deref()).await?

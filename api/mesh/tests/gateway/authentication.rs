@@ -46,7 +46,7 @@ fn user_with(node: &MeshTestNode, claim: &str, value: Option<Value>) -> TestUser
     let claims = claims.as_object_mut().unwrap();
     claims.remove(claim);
     claims.extend(value.map(|value| (claim.to_owned(), value)));
-    let key = EncodingKey::from_secret(SECRET.as_bytes());
+    let key = EncodingKey::from_secret(SECRET.as_bytes()).unwrap();
     TestUser {
         addr: node.client_addr,
         token: jsonwebtoken::encode(&Header::default(), claims, &key).unwrap(),

@@ -36,7 +36,7 @@ use hpke::{
     kem::X25519HkdfSha256, single_shot_seal_with_rng,
 };
 use http::{HeaderMap, Method, Uri, uri::Authority};
-use rand10::{SeedableRng as _, rngs::StdRng};
+use rand::{SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

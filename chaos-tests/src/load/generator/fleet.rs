@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, stream};
 use indicatif::ProgressBar;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Serialize;
 use tokio::{
     task::JoinSet,

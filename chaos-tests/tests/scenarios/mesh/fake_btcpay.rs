@@ -19,7 +19,7 @@ use hyper::{
     server::conn::http1 as server, service::service_fn,
 };
 use hyper_util::rt::TokioIo;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use ring::hmac;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -17,7 +17,7 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use heliograph_chaos_tests::cluster::{ClusterOptions, LocalCluster};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::Barrier,
     time::{Instant, sleep, sleep_until},

@@ -17,7 +17,7 @@ use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, Record, RecordDraft, Reference, ResultCode,
     SecretKey, Tag, Timestamp,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

@@ -16,7 +16,7 @@ use heliograph_storage::{
     MemorySnapshots, MemoryStateDisk, MemoryStore,
 };
 use heliograph_transport::{Capabilities, NodeId, SimFabric};
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep},

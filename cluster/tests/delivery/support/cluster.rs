@@ -14,7 +14,7 @@ use heliograph_storage::{
 use heliograph_testkit::eventually;
 use heliograph_transport::{Capabilities, NodeId, SimFabric};
 use parking_lot::Mutex;
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::{
     sync::Notify,
     task::JoinHandle,

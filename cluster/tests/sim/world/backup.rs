@@ -15,7 +15,7 @@ use heliograph_storage::{
 use heliograph_testkit::eventually;
 use heliograph_transport::SimConfig;
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};

@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_storage::BlobId;
 use heliograph_testkit::eventually;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use heliograph_cluster::Node;
 use heliograph_cluster_api::{Clock as _, admin::AlarmKind};
 use heliograph_testkit::eventually;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 
 use super::{SETTLE_TIMEOUT, SHARDS, SimClock, World};
