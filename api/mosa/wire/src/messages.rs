@@ -7,7 +7,7 @@ use heliograph_cluster_api::{
     AckItem, MessageStatus,
     model::{DeviceId, MessageId, Priority},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::{
     PartialSchema, ToSchema,
     openapi::{Ref, RefOr, Schema, schema::AnyOfBuilder},
@@ -141,11 +141,11 @@ pub struct ReceivedMessage {
     #[serde(default)]
     pub content_lost: bool,
     /// The file that is ready to download, if the message has the type `file`.
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "TypedPart::file")]
     #[schema(ignore, value_type = Object)]
     pub file: Option<FileNotification>,
     /// The outcome of an earlier message, if the message has the type `receipt`.
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "TypedPart::report")]
     #[schema(ignore, value_type = Object)]
     pub report: Option<DeliveryReport>,
 }
@@ -161,6 +161,27 @@ impl ReceivedMessage {
     /// number.
     pub fn ack(&self) -> AckItem {
         AckItem::Seq(self.priority, self.seq)
+    }
+}
+
+/// The fields that count only if the message has the matching `type`. The gateway sets the type,
+/// whereas a sender can add fields with the same names to an ordinary message.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum TypedPart {
+    File(FileNotification),
+    Receipt(DeliveryReport),
+}
+
+impl TypedPart {
+    fn file<'de, D: Deserializer<'de>>(fields: D) -> Result<Option<FileNotification>, D::Error> {
+        let Some(Self::File(file)) = Option::deserialize(fields)? else { return Ok(None) };
+        Ok(Some(file))
+    }
+
+    fn report<'de, D: Deserializer<'de>>(fields: D) -> Result<Option<DeliveryReport>, D::Error> {
+        let Some(Self::Receipt(report)) = Option::deserialize(fields)? else { return Ok(None) };
+        Ok(Some(report))
     }
 }
 
@@ -373,4 +394,27 @@ pub struct Acknowledged {
     pub success: bool,
     /// The number of acknowledged messages that were still pending.
     pub acknowledged: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn sender_cannot_forge_report_or_file_with_additional_fields() {
+        let parse = |kind: &str| -> ReceivedMessage {
+            let message = json!({
+                "type": kind, "message_id": "m2", "sender_id": "mallory", "recipient_id": "alice",
+                "content": "", "priority": "normal", "timestamp": 1, "seq": 1,
+                "receipt_for": "m1", "status": "acknowledged", "file_id": "f1", "size": 1,
+            });
+            serde_json::from_str(&message.to_string()).unwrap()
+        };
+        let parts = |message: ReceivedMessage| (message.file.is_some(), message.report.is_some());
+        assert_eq!(parts(parse("message")), (false, false));
+        assert_eq!(parts(parse("file")), (true, false));
+        assert_eq!(parts(parse("receipt")), (false, true));
+    }
 }
