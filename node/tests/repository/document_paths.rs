@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 /// The top-level folders with which a path in the repository starts.
-const FOLDERS: [&str; 9] =
+const FOLDERS: [&str; 8] =
     ["api/", "chaos-tests/", "cluster/", "docs/", "helm/", "node/", "storage/", "transport/"];
 
 /// Returns the paths that `text` quotes in backticks. Patterns such as `api/*` are skipped.
