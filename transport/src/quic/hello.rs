@@ -203,9 +203,11 @@ pub(super) mod tests {
         }
     }
 
+    type DecodeCheck = fn(&[u8]) -> bool;
+
     /// Returns the handshake frame that is saved as a fixture for each release, and a function that
     /// checks whether bytes decode to it.
-    pub(crate) fn fixture() -> (Vec<u8>, fn(&[u8]) -> bool) {
+    pub(crate) fn fixture() -> (Vec<u8>, DecodeCheck) {
         (sample(sample_capabilities()).encode(), |bytes| {
             Hello::decode(&bytes[PREFIX_BYTES..]) == Ok(sample(sample_capabilities()))
         })
