@@ -44,7 +44,8 @@ impl ListenerConfig {
     pub fn internal(listen: SocketAddr, security: Security) -> Self {
         let limits = ListenerLimits {
             max_connections: MAX_INTERNAL_CONNECTIONS,
-            max_body_bytes: 16 * 1024,
+            // The largest admin request sets 1,000 IPv6 networks, which take up to 46 KB.
+            max_body_bytes: 64 * 1024,
             max_memory_bytes: 32 * 1024 * 1024,
             ..ListenerLimits::default()
         };

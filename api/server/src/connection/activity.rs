@@ -108,7 +108,10 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityStream<T> {
         let is_closed = match Pin::new(stream).poll_read(cx, buf) {
             Poll::Pending => false,
             Poll::Ready(Ok(())) if buf.filled().len() > before => {
-                if activity.phase() == Phase::Idle {
+                // Some clients send an empty line after a request (RFC 9112, section 2.2).
+                let is_empty_line =
+                    || buf.filled()[before..].iter().all(|byte| b"\r\n".contains(byte));
+                if activity.phase() == Phase::Idle && !is_empty_line() {
                     activity.enter(Phase::Head);
                 }
                 return Poll::Ready(Ok(()));

@@ -179,9 +179,9 @@ impl ListenerState {
         }
     }
 
-    /// Waits until the calling long poll or idle connection should end to make room for other
-    /// connections. When a connection limit is almost reached, the server first ends the oldest of
-    /// these. It rejects new connections only after that.
+    /// Waits until the calling long poll, idle connection or rejected upload should end to make
+    /// room for other connections. When a connection limit is almost reached, the server first ends
+    /// the oldest of these. It rejects new connections only after that.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
         let client_nearly_full = client_addr

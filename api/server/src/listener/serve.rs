@@ -210,9 +210,11 @@ pub(crate) fn serve(
             let (address, budget) = (peer.address, peer.budget.clone());
             match serve_http(stream, handler, peer, &shared).await {
                 NextStage::Close => None,
-                NextStage::Linger(stream) => {
-                    Some(Stage::last(linger(stream, shared.shutdown.clone())))
-                }
+                NextStage::Linger(stream) => Some(Stage::last(async move {
+                    let client_addr = shared.state.client_addr_for_ip(address);
+                    let evicted = shared.state.eviction_requested(Some(client_addr));
+                    linger(stream, shared.shutdown.clone(), evicted).await;
+                })),
                 NextStage::Upgrade(stream, read_buf, on_upgrade) => {
                     let conn = shared.connection_context(address, budget, &stream);
                     Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))

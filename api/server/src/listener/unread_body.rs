@@ -91,9 +91,13 @@ impl Body for SharedBody {
     }
 }
 
-/// Closes the sending side, then discards input until the client closes its side or a limit is
-/// reached.
-pub(crate) async fn linger(mut stream: Stream, shutdown: CancellationToken) {
+/// Closes the sending side, then discards input until the client closes its side, a limit is
+/// reached, or `evicted` completes because other clients need the connection's slot.
+pub(crate) async fn linger(
+    mut stream: Stream,
+    shutdown: CancellationToken,
+    evicted: impl Future<Output = ()>,
+) {
     let discard = async {
         // hyper has usually done this already, so an error means nothing.
         let _ = stream.shutdown().await;
@@ -119,5 +123,6 @@ pub(crate) async fn linger(mut stream: Stream, shutdown: CancellationToken) {
     tokio::select! {
         _ = timeout(LINGER_TIMEOUT, discard) => {}
         () = stop => {}
+        () = evicted => {}
     }
 }

@@ -49,7 +49,10 @@ async fn upload(Path(status): Path<u16>, body: RequestBody) -> Result<Bytes, Pro
 
 async fn wait(Path(kind): Path<String>, client: ClientContext) -> HttpResponse {
     match kind.as_str() {
-        "poll" => client.eviction_requested().await.into_response(),
+        "poll" => {
+            client.eviction_requested().await;
+            http::StatusCode::OK.into_response()
+        }
         "stream" => sse_response(stream::iter([Ok(Bytes::new())]).chain(stream::pending())),
         _ => std::future::pending().await,
     }
@@ -190,6 +193,38 @@ async fn idle_connections_make_room_for_new_clients() {
         assert_status(&receive(&mut stream).await, 200);
         idle.push(stream);
         skip(3).await;
+    }
+}
+
+#[tokio::test]
+async fn rejected_uploads_make_room_for_new_clients() {
+    let server = start_plaintext(ListenerLimits { max_connections: 8, ..Default::default() });
+    let mut uploads: Vec<Box<dyn Io>> = Vec::new();
+    for _ in 0..24 {
+        let mut stream = connect(&server).await;
+        send(&mut stream, "PUT /upload/401", "content-length: 4000000\r\n").await;
+        assert_status(&receive(&mut stream).await, 401);
+        uploads.push(stream);
+        for _ in 0..3 {
+            for upload in &mut uploads {
+                // The write fails once the server has evicted the connection.
+                let _ = upload.write_all(b"x").await;
+            }
+            skip(1).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn empty_line_after_a_request_does_not_start_the_head_timeout() {
+    let server = start_plaintext(ListenerLimits::default());
+    let mut stream = connect(&server).await;
+    for _ in 0..2 {
+        send(&mut stream, "GET /file", "").await;
+        assert_status(&receive(&mut stream).await, 200);
+        stream.write_all(b"\r\n").await.unwrap();
+        skip(1).await;
+        skip(60).await;
     }
 }
 

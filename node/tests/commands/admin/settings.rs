@@ -100,6 +100,16 @@ fn cluster_settings_take_effect_at_runtime() {
 }
 
 #[test]
+fn longest_allowed_list_of_banned_networks_is_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    dev.wait_until_ready();
+    let network = |index| format!("2001:1db8:aaaa:bbbb:cccc:dddd:eeee:{index:x}/128");
+    let networks: Vec<_> = (0x1000..).take(1_000).map(network).collect();
+    set(dir.path(), "banned-networks", &networks.join(","));
+}
+
+#[test]
 fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
