@@ -120,6 +120,14 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityStream<T> {
             Poll::Ready(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 return Poll::Ready(Err(error));
             }
+            // A client that closes its side after an event stream has begun has left. Stop at once,
+            // or new messages would count as delivered to it.
+            Poll::Ready(_)
+                if activity.phase() == Phase::EventStream
+                    && !activity.input_closed.is_cancelled() =>
+            {
+                return Poll::Ready(Ok(()));
+            }
             Poll::Ready(_) => {
                 activity.input_closed.cancel();
                 true

@@ -249,16 +249,19 @@ async fn half_closed_client_gets_its_response() {
 #[tokio::test]
 async fn disconnect_frees_waiting_requests() {
     let server = start_plaintext(ListenerLimits::default());
-    for (kind, max_seconds) in [("poll", 3), ("stream", 3), ("forever", 17)] {
+    // An event stream must end at once, or messages would count as delivered to it.
+    for (kind, max_millis) in [("poll", 3_000), ("stream", 500), ("forever", 17_000)] {
         let mut stream = connect(&server).await;
         send(&mut stream, &format!("GET /wait/{kind}"), "").await;
         skip(1).await;
         skip(1).await;
         assert_eq!(server.task_count(), 2, "{kind}");
         stream.shutdown().await.unwrap();
-        for _ in 0..max_seconds {
-            skip(1).await;
+        pause();
+        for _ in 0..max_millis / 100 {
+            sleep(Duration::from_millis(100)).await;
         }
+        resume();
         assert_eq!(server.task_count(), 1, "{kind}");
     }
 }
