@@ -104,9 +104,9 @@ pub(crate) async fn replace(
 pub(crate) async fn drain(
     State(admin): Admin,
     NodeParam(node): NodeParam,
-    request: Option<Json<DrainRequest>>,
+    request: Option<Json<Option<DrainRequest>>>,
 ) -> Result<Json<Outcome>, Problem> {
-    let Json(DrainRequest { until }) = request.unwrap_or_default();
+    let DrainRequest { until } = request.and_then(|Json(request)| request).unwrap_or_default();
     execute(&*admin, AdminCommand::Drain { node, until }).await
 }
 
