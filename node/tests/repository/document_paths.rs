@@ -18,7 +18,7 @@ fn quoted_paths(text: &str) -> impl Iterator<Item = &str> {
 fn paths_in_contributor_documents_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut checked = 0;
-    for document in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/design.md"] {
+    for document in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/design/decisions.md"] {
         for path in quoted_paths(&fs::read_to_string(root.join(document)).unwrap()) {
             assert!(root.join(path).exists(), "{document} refers to {path}, which does not exist");
             checked += 1;

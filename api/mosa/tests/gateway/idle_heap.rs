@@ -129,9 +129,9 @@ fn idle_tls_connection_stays_within_heap_budget() {
     );
 }
 
-/// Maximum heap bytes for an idle connection without TLS. The budget in `docs/benchmarks.md` is 4
-/// kB. 700 bytes of that budget are for the state that a real cluster keeps per connection. They
-/// are subtracted here, because this test uses an in-memory relay.
+/// Maximum heap bytes for an idle connection without TLS. The budget in `docs/design/benchmarks.md`
+/// is 4 kB. 700 bytes of that budget are for the state that a real cluster keeps per connection.
+/// They are subtracted here, because this test uses an in-memory relay.
 const MAX_PLAIN_BYTES: i64 = 3_300;
 /// Maximum heap bytes for an idle TLS connection. The budget is 12 kB, minus 700 bytes for the
 /// state that a real cluster would keep per connection. The rustls read buffer alone takes 4,096

@@ -83,7 +83,7 @@ async fn add_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
     outln!("  meshtastic --ch-index 0{}", flags.collect::<String>());
     outln!(
         "\nA radio without Internet access can use `heliograph-bridge` with the same password: \
-         see docs/bridge.md"
+         see docs/guides/bridge.md"
     );
     Ok(())
 }
