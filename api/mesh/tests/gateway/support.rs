@@ -158,6 +158,9 @@ impl TestUser {
     }
 
     /// Sends an API request with an idempotency key. An empty key omits the header.
+    ///
+    /// Retries a rate-limited request, as a real client does. A test that polls for a state can use
+    /// up the account's rate limit, and its next request would otherwise fail.
     pub async fn request_with_key(
         &self,
         method: &str,
@@ -177,7 +180,12 @@ impl TestUser {
             request = request.header("idempotency-key", idempotency_key);
         }
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        send_json(self.addr, request.body(Full::from(body)).unwrap()).await
+        let request = request.body(Full::from(body)).unwrap();
+        eventually("the account's rate limit allows the request", TEST_TIMEOUT, async || {
+            let (status, body) = send_json(self.addr, request.clone()).await;
+            if body["code"] == "rate_limited" { Err(body) } else { Ok((status, body)) }
+        })
+        .await
     }
 
     /// Waits until the message `id` reaches `state`.
