@@ -3,12 +3,7 @@
 
 use std::{panic, sync::mpsc, thread};
 
-/// Amount added to a background thread's Linux nice value, to lower its priority. When the CPU is
-/// busy, the thread gets about a third of the CPU time of a normal thread (see `sched(7)`). On an
-/// idle CPU, the thread runs at full speed.
-const NICENESS_INCREMENT: i32 = 5;
-/// The highest nice value that Linux allows.
-const MAX_NICENESS: i32 = 19;
+use heliograph_platform::lower_thread_priority;
 
 /// Runs `work` on a new low-priority thread and waits for its result.
 ///
@@ -35,40 +30,14 @@ where
     })
 }
 
-/// Permanently lowers the current thread's priority, since raising it again requires privileges.
-///
-/// This does nothing outside Linux, where the priority applies to the whole process.
-fn lower_thread_priority() {
-    if cfg!(target_os = "linux")
-        && let Ok(niceness) = rustix::process::getpriority_process(None)
-    {
-        // Ignore failures, because the work can also run at normal priority.
-        let _ = rustix::process::setpriority_process(
-            None,
-            (niceness + NICENESS_INCREMENT).min(MAX_NICENESS),
-        );
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn niceness() -> i32 {
-        rustix::process::getpriority_process(None).unwrap()
-    }
-
     #[test]
-    fn worker_priority_is_lowered_and_caller_priority_is_unchanged() {
-        let before = niceness();
-        let (worker_niceness, name) = run_low_priority("background", || {
-            (niceness(), thread::current().name().map(str::to_owned))
-        });
-        assert_eq!(
-            (worker_niceness, name.as_deref()),
-            ((before + NICENESS_INCREMENT).min(MAX_NICENESS), Some("background"))
-        );
-        assert_eq!(niceness(), before);
+    fn work_runs_on_a_thread_with_the_given_name() {
+        let name = run_low_priority("background", || thread::current().name().map(str::to_owned));
+        assert_eq!(name.as_deref(), Some("background"));
     }
 
     #[test]

@@ -5,12 +5,10 @@
 //! therefore never prevent the node from creating a Raft log file. Memory is reserved for the node
 //! in the same way.
 
-use std::{fs, path::Path};
-
 use heliograph_egress as outgoing;
+use heliograph_platform::{memory_limit, raise_open_file_limit};
 use heliograph_server as server;
 use heliograph_transport as transport;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     config::{Config, Size},
@@ -73,18 +71,8 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
 
 /// Raises the file descriptor limit and returns the number of client connections that it allows.
 pub(crate) fn max_client_connections(config: &Config) -> Result<u64, ExitError> {
-    connection_capacity(raise_descriptor_limit(), reserved_descriptors(config))
+    connection_capacity(raise_open_file_limit(), reserved_descriptors(config))
         .map_err(|error| ExitError::new(ExitReason::Configuration, error))
-}
-
-/// Raises the soft file descriptor limit to the hard limit, and returns the resulting limit.
-fn raise_descriptor_limit() -> u64 {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // A resource limit of `None` means unlimited, so return `u64::MAX` for it.
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => maximum.unwrap_or(u64::MAX),
-        Err(_) => current.unwrap_or(u64::MAX),
-    }
 }
 
 /// Returns the maximum number of file descriptors that the node needs apart from client
@@ -113,44 +101,6 @@ fn connection_capacity(limit: u64, required: u64) -> Result<u64, TooFewDescripto
     }
 }
 
-/// Returns the lower of physical memory and the cgroup memory limit, in bytes. Returns `None` if
-/// both are unknown.
-fn memory_limit() -> Option<u64> {
-    let read = |path: &Path| fs::read_to_string(path).ok();
-    let total = read(Path::new("/proc/meminfo")).and_then(|text| parse_mem_total(&text));
-    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    total.into_iter().chain(cgroup_memory_limit(&cgroups, read)).min()
-}
-
-fn parse_mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
-    kibibytes.checked_mul(1024)
-}
-
-/// Returns the lowest memory limit of the cgroups (v1 or v2) listed in `cgroups` and their
-/// ancestors.
-///
-/// `cgroups` is the content of `/proc/self/cgroup`. In a container, it may list host paths, and the
-/// limit is then at the root.
-fn cgroup_memory_limit(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let root = Path::new("/sys/fs/cgroup");
-    let limits = cgroups.lines().flat_map(|line| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (fields.next().unwrap_or(""), fields.next().unwrap_or(""));
-        let (root, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return Vec::new(),
-        };
-        let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
-        cgroups.filter_map(|group| read(&root.join(group).join(file))).collect()
-    });
-    // A cgroup without a memory limit has the value "max". That value does not parse as a number,
-    // so it is skipped.
-    limits.filter_map(|text| text.trim().parse().ok()).min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,25 +113,5 @@ mod tests {
         assert_eq!(error, TooFewDescriptors { limit: 256, required: 400 + 8 + 16 });
         assert!(error.to_string().contains("ulimit -n"), "{error}");
         assert!(connection_capacity(0, u64::MAX).is_err());
-    }
-
-    #[test]
-    fn lowest_cgroup_memory_limit_applies() {
-        let read = |path: &Path| {
-            let text = match path.to_str()? {
-                "/sys/fs/cgroup/memory.max" | "/sys/fs/cgroup/a/b/memory.max" => "max\n",
-                "/sys/fs/cgroup/a/memory.max" => "4096\n",
-                "/sys/fs/cgroup/memory/docker/memory.limit_in_bytes" => "9223372036854771712\n",
-                "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "8192\n",
-                _ => return None,
-            };
-            Some(text.to_owned())
-        };
-        assert_eq!(cgroup_memory_limit("0::/a/b\n", read), Some(4096));
-        assert_eq!(cgroup_memory_limit("0::/\n", read), None);
-        assert_eq!(cgroup_memory_limit("7:cpu,cpuacct:/\n5:memory:/docker/x\n", read), Some(8192));
-        assert_eq!(cgroup_memory_limit("", read), None);
-        assert_eq!(parse_mem_total("MemFree: 7 kB\nMemTotal:  2048 kB\n"), Some(2 << 20));
-        assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
     }
 }

@@ -26,8 +26,9 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-workspace-hack", &[]),
     // Any crate may use this crate to spawn its tasks.
     ("heliograph-tasks", &[]),
+    ("heliograph-platform", &[]),
     ("heliograph-transport", &[]),
-    ("heliograph-storage", &[]),
+    ("heliograph-storage", &["heliograph-platform"]),
     // This crate is the interface between the frontends and the cluster.
     ("heliograph-cluster-api", &[]),
     // Any crate may use the test kit, but only as a dev-dependency.
@@ -46,7 +47,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("heliograph-websocket", &[]),
-    ("heliograph-server", &["heliograph-cluster-api", "heliograph-websocket"]),
+    (
+        "heliograph-server",
+        &["heliograph-cluster-api", "heliograph-platform", "heliograph-websocket"],
+    ),
     (
         "heliograph-client",
         &[
@@ -134,6 +138,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-mosaic-wire",
             "heliograph-egress",
             "heliograph-web",
+            "heliograph-platform",
             "heliograph-server",
             "heliograph-storage",
             "heliograph-transport",

@@ -4,7 +4,6 @@ use std::{
     collections::HashMap,
     fs::{self, File, OpenOptions},
     io,
-    num::NonZeroU64,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
@@ -12,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use heliograph_platform as platform;
 
 use crate::{
     file_cache::{FileCache, LazyFile},
@@ -95,15 +94,11 @@ impl DiskFile for File {
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
-        // Ignore errors, because prefetching is only an optimization. Without it, the later read
-        // just waits for the disk.
-        let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::WillNeed);
+        platform::prefetch(self, offset, bytes);
     }
 
     fn drop_page_cache(&self, offset: u64, bytes: u64) {
-        // Ignore errors, because evicting data from the page cache is only a hint to the kernel. If
-        // the eviction fails, the later read uses the cached data instead of the disk.
-        let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::DontNeed);
+        platform::evict_from_cache(self, offset, bytes);
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -174,7 +169,7 @@ impl Disk for RealDisk {
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+        platform::preallocate(&file, bytes)?;
         Ok(Arc::new(file))
     }
 

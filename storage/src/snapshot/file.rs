@@ -4,7 +4,6 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    num::NonZeroU64,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -12,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::{Advice, fadvise};
 
 use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
@@ -239,9 +237,7 @@ impl ReadAt for OpenFile {
     }
 
     fn evict_cache(&self, offset: u64, bytes: u64) {
-        // Ignore errors, because evicting data from the page cache is only a hint to the kernel. If
-        // the eviction fails, the later read uses the cached data instead of the disk.
-        let _ = fadvise(&self.file, offset, NonZeroU64::new(bytes), Advice::DontNeed);
+        heliograph_platform::evict_from_cache(&self.file, offset, bytes);
     }
 }
 

@@ -50,8 +50,10 @@ fn bind_udp(listen: SocketAddr, limits: &QuicLimits) -> io::Result<UdpSocket> {
     if listen.is_ipv6() && listen.ip().is_unspecified() {
         socket.set_only_v6(false)?;
     }
-    socket.set_recv_buffer_size(limits.udp_buffer_bytes)?;
-    socket.set_send_buffer_size(limits.udp_buffer_bytes)?;
+    // Linux silently caps a buffer size that is too large, and macOS rejects it. Either way, the
+    // socket works with smaller buffers.
+    let _ = socket.set_recv_buffer_size(limits.udp_buffer_bytes);
+    let _ = socket.set_send_buffer_size(limits.udp_buffer_bytes);
     let granted = socket.recv_buffer_size()?;
     if granted < limits.udp_buffer_bytes {
         tracing::info!(

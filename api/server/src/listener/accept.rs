@@ -10,6 +10,7 @@ use std::{
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::FutureExt as _;
+use heliograph_platform::limit_unacknowledged_data;
 use metrics::counter;
 use parking_lot::RwLock;
 use socket2::{SockRef, TcpKeepalive};
@@ -52,11 +53,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 /// Timeout for unacknowledged data, for example after a phone changes networks. TCP sends no
 /// keepalives while data is in flight, and would otherwise retransmit for about 15 minutes.
-#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum unsent bytes in a socket's buffer. The kernel's default of several megabytes would hide
 /// a slow reader for minutes and waste memory on stalled clients.
-#[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
 /// Accepts TCP connections until its task is canceled.
@@ -260,11 +259,11 @@ fn set_socket_options(tcp: &TcpStream) {
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
-    let result = tcp.set_nodelay(true).and(SockRef::from(tcp).set_tcp_keepalive(&keepalive));
-    #[cfg(target_os = "linux")]
-    let result = result
-        .and(SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES))
-        .and(SockRef::from(tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT)));
+    let socket = SockRef::from(tcp);
+    let result = tcp
+        .set_nodelay(true)
+        .and(socket.set_tcp_keepalive(&keepalive))
+        .and(limit_unacknowledged_data(&socket, MAX_UNSENT_BYTES, TCP_USER_TIMEOUT));
     if let Err(error) = result {
         tracing::debug!(%error, "cannot set socket options");
     }

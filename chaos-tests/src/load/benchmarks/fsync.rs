@@ -3,7 +3,7 @@
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
 use anyhow::Result;
-use rustix::fs::{FallocateFlags, fallocate, fdatasync};
+use rustix::fs::{FallocateFlags, fallocate};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ pub fn measure(directory: &Path, writes: u32) -> Result<FsyncReport> {
     for _ in 0..writes {
         let started = Instant::now();
         file.write_all(&page)?;
-        fdatasync(&file)?;
+        file.sync_data()?;
         histogram.record(started.elapsed().max(Duration::from_micros(1)));
     }
     Ok(FsyncReport { write_bytes: WRITE_BYTES, sync: histogram.summary() })
