@@ -1,7 +1,7 @@
 //! Benchmarks RPCs over QUIC lanes between two nodes in one process, on loopback with mutual TLS.
 //!
-//! Run with `cargo bench --bench lanes`. Results are in `docs/design/benchmarks.md`. For latency
-//! and throughput at more sizes, run `cargo run --release --example calls`.
+//! Run with `cargo bench --bench lanes`. For latency and throughput at more sizes, run
+//! `cargo run --release --example calls`.
 
 use heliograph_benches::pair;
 

@@ -3,7 +3,7 @@
 //! Each iteration decodes a batch, applies 128 enqueues, and applies their acknowledgments. The
 //! rows stay in memory, as they do on a replica between checkpoints.
 //!
-//! Run with `cargo bench --bench machine`. Results are in `docs/design/benchmarks.md`.
+//! Run with `cargo bench --bench machine`.
 
 use std::{hint::black_box, sync::Arc};
 

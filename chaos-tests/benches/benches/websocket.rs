@@ -1,6 +1,6 @@
 //! Benchmarks WebSocket frame decoding, encoding and masking on one core.
 //!
-//! Run with `cargo bench --bench websocket`. Results are in `docs/design/benchmarks.md`.
+//! Run with `cargo bench --bench websocket`.
 
 use std::hint::black_box;
 

@@ -1,7 +1,7 @@
 //! Runs the same workload against RabbitMQ, NATS JetStream and Heliograph on this machine.
 //!
-//! The `run` script in this directory runs the whole comparison. `docs/comparison.md` describes the
-//! method and its limitations.
+//! The `run` script in this directory runs the whole comparison. `docs/design/benchmarks.md` has
+//! the results and their limits.
 
 use std::{net::TcpListener, path::PathBuf, time::Duration};
 

@@ -3,7 +3,7 @@
 //!
 //! The 100 mailboxes are subjects of 16 streams with 3 replicas each. Work-queue retention deletes
 //! acknowledged messages, as a mailbox does. Sharing streams needs fewer Raft groups than one
-//! stream per mailbox, so more messages share the cost of each entry. See `docs/comparison.md`.
+//! stream per mailbox, so more messages share the cost of each entry.
 
 use std::{
     fs::{self, File},

@@ -150,7 +150,7 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     assert_even(&view);
 }
 
-/// Measures planning time for `docs/design/benchmarks.md`. Run it with `cargo test --release -p
+/// Measures the time to plan replica placement. Run it with `cargo test --release -p
 /// heliograph-cluster-state --lib -- --ignored --nocapture planning_time`.
 #[test]
 #[ignore = "benchmark whose timings depend on machine load"]

@@ -1,0 +1,81 @@
+#!/usr/bin/env python3
+"""Draws the charts of docs/design/benchmarks.md from results.toml.
+
+Usage: chaos-tests/benches/charts.py
+
+Requires Python 3.11 and matplotlib. The charts are written to docs/images.
+"""
+
+import statistics
+import tomllib
+from pathlib import Path
+
+import matplotlib.pyplot as plt
+
+HERE = Path(__file__).resolve().parent
+IMAGES = HERE.parent.parent / "docs/images"
+# The charts have no background. These colors are readable on both light and dark pages.
+GRAY, BLUE, ORANGE = "#7b828c", "#3987e5", "#d9730d"
+STYLE = {
+    "axes.edgecolor": GRAY,
+    "axes.labelcolor": GRAY,
+    "axes.spines.right": False,
+    "axes.spines.top": False,
+    "font.size": 11,
+    "grid.alpha": 0.25,
+    "grid.color": GRAY,
+    "text.color": GRAY,
+    "xtick.color": GRAY,
+    "ytick.color": GRAY,
+    # Keep text as text, and generate the same element ids on every run.
+    "svg.fonttype": "none",
+    "svg.hashsalt": "heliograph",
+}
+
+
+def throughput(axes, workloads):
+    for row, rates in enumerate(workloads.values()):
+        median = statistics.median(rates)
+        axes.barh(row, median, height=0.55, color=BLUE, alpha=0.45)
+        axes.plot(rates, [row] * len(rates), "o", color=BLUE, markersize=5)
+        axes.text(max(rates) + 300, row, f"{round(median, -2):,}", va="center", weight="bold")
+    axes.set_yticks(range(len(workloads)), [name.replace("s, ", "s,\n") for name in workloads])
+    axes.invert_yaxis()
+    axes.margins(x=0.15)
+    axes.xaxis.set_major_formatter("{x:,.0f}")
+    axes.locator_params(axis="x", nbins=4)
+    axes.set_xlabel("Messages per second (bar: median, dots: runs)")
+
+
+def latency(axes, sweep):
+    for name, color in ("p99", ORANGE), ("p50", BLUE):
+        values = sweep[f"{name}_ms"]
+        axes.plot(sweep["rate"], values, "o-", color=color)
+        end = sweep["rate"][-1], values[-1]
+        axes.annotate(name, end, (8, -4), textcoords="offset points", color=color, weight="bold")
+    axes.set_ylim(bottom=0)
+    axes.margins(x=0.08)
+    axes.set_xlim(left=0)
+    axes.xaxis.set_major_formatter("{x:,.0f}")
+    axes.grid(axis="y")
+    axes.set(xlabel="Messages per second", ylabel="Send to delivery (ms)")
+
+
+def failover(axes, kills):
+    numbers = range(1, len(kills["recovery_ms"]) + 1)
+    axes.bar_label(axes.bar(numbers, kills["recovery_ms"], color=BLUE), padding=2)
+    axes.set(xticks=numbers, xlabel="Kill number", ylabel="Recovery time (ms)")
+
+
+def main():
+    results = tomllib.loads((HERE / "results.toml").read_text())
+    plt.rcParams.update(STYLE)
+    for draw in throughput, latency, failover:
+        figure, axes = plt.subplots(figsize=(7.5, 3), layout="constrained")
+        draw(axes, results[draw.__name__])
+        path = IMAGES / f"benchmark-{draw.__name__}.svg"
+        figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
+
+
+if __name__ == "__main__":
+    main()
