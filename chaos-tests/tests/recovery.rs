@@ -1,10 +1,9 @@
 //! Measures the time, disk reads and network traffic that a node needs to recover from each kind of
 //! fault.
 //!
-//! The test prints the table for `docs/design/guarantees.md`. It fails if data loss goes
-//! undetected. It also fails if a node that was down briefly copies all data from the leader again,
-//! instead of catching up from the Raft log. The test takes over a minute, so it runs only with `--
-//! --ignored`.
+//! The test prints its measurements as a table. It fails if data loss goes undetected. It also
+//! fails if a node that was down briefly copies all data from the leader again, instead of catching
+//! up from the Raft log. The test takes over a minute, so it runs only with `-- --ignored`.
 //!
 //! The test has its own `main`, because the network partition case needs a separate network
 //! namespace. That case is skipped if the system does not allow namespaces.

@@ -20,9 +20,8 @@ use crate::support::{RunParams, assert_passed, read_metric};
 /// Time for which traffic runs between two restarts.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Highest request latency that passes the test. A dedicated machine stays below 1 s (see
-/// `docs/design/guarantees.md`), but the limit leaves a wide margin for machines that also run
-/// builds.
+/// Highest request latency that passes the test. A dedicated machine stays below 1 s, but the
+/// limit leaves a wide margin for machines that also run builds.
 const MAX_LATENCY: Duration = Duration::from_secs(10);
 
 /// Fault rule that delays each sync by 15 ms, so that one of the checkpoints (every 2 s) is in

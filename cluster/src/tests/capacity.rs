@@ -1,7 +1,7 @@
 //! Models the control plane of very large clusters: metadata size, heartbeat size and failover.
 //!
-//! These tests print and check the figures in `docs/design/capacity.md`. Run them with `cargo test
-//! -p heliograph-cluster --lib capacity -- --nocapture`.
+//! These tests print their figures, and fail if a figure exceeds its limit. Run them with
+//! `cargo test -p heliograph-cluster --lib capacity -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
