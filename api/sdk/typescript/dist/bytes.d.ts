@@ -1,0 +1,13 @@
+/** A byte array that WebCrypto and `fetch` accept. */
+export type Bytes = Uint8Array<ArrayBuffer>;
+export declare const utf8: (text: string) => Bytes;
+export declare const fromUtf8: (bytes: Uint8Array) => string;
+export declare const randomBytes: (length: number) => Bytes;
+export declare const startsWith: (bytes: Uint8Array, prefix: Uint8Array) => boolean;
+export declare function concat(...parts: ArrayLike<number>[]): Bytes;
+/** Encodes a non-negative integer as 8 big-endian bytes. */
+export declare function uint64(value: number): Bytes;
+export declare function toBase64(bytes: Uint8Array): string;
+export declare const toBase64Url: (bytes: Uint8Array) => string;
+/** Decodes standard or URL-safe Base64, with or without padding. */
+export declare function fromBase64(text: string): Bytes;

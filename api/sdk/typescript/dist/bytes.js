@@ -1,0 +1,39 @@
+// Helpers for byte arrays.
+/** Browsers limit the number of arguments in a function call. All of them support this many. */
+const MAX_CALL_ARGUMENTS = 1 << 15;
+export const utf8 = (text) => new TextEncoder().encode(text);
+export const fromUtf8 = (bytes) => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes);
+export const randomBytes = (length) => crypto.getRandomValues(new Uint8Array(length));
+export const startsWith = (bytes, prefix) => prefix.every((byte, index) => bytes[index] === byte);
+export function concat(...parts) {
+    const result = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
+    let offset = 0;
+    for (const part of parts) {
+        result.set(part, offset);
+        offset += part.length;
+    }
+    return result;
+}
+/** Encodes a non-negative integer as 8 big-endian bytes. */
+export function uint64(value) {
+    const bytes = new Uint8Array(8);
+    new DataView(bytes.buffer).setBigUint64(0, BigInt(value));
+    return bytes;
+}
+export function toBase64(bytes) {
+    let binary = "";
+    for (let offset = 0; offset < bytes.length; offset += MAX_CALL_ARGUMENTS) {
+        const codes = bytes.subarray(offset, offset + MAX_CALL_ARGUMENTS);
+        binary += Reflect.apply(String.fromCharCode, null, codes);
+    }
+    return btoa(binary);
+}
+export const toBase64Url = (bytes) => toBase64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+/** Decodes standard or URL-safe Base64, with or without padding. */
+export function fromBase64(text) {
+    const binary = atob(text.replaceAll("-", "+").replaceAll("_", "/"));
+    const bytes = new Uint8Array(binary.length);
+    for (let index = 0; index < binary.length; index++)
+        bytes[index] = binary.charCodeAt(index);
+    return bytes;
+}

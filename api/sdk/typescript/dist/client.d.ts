@@ -1,0 +1,105 @@
+import { type Bytes } from "./bytes.js";
+import { type ConnectionOptions } from "./connection.js";
+import * as files from "./files.js";
+import { type FileMessage, type Message } from "./messages.js";
+import { type RelayOptions } from "./relay.js";
+import type { KeyStore } from "./store.js";
+/** Options for {@link Client.connect}. */
+export interface ClientOptions extends RelayOptions, ConnectionOptions {
+    /** Receives the signals that contacts send with `sendSignal` while `messages()` is running. */
+    onSignal?: (sender: string, bytes: Bytes) => void;
+}
+/** Options for sending a message or a file. */
+export interface DeliveryOptions {
+    /** Higher priorities are delivered first. The default is `normal`. */
+    priority?: "low" | "normal" | "high" | "urgent";
+    /** The time for which the relay keeps the message, in seconds. The relay sets the default. */
+    ttlSeconds?: number;
+    /** Requests a `receipt` message for when the message is acknowledged or expires. */
+    receipt?: boolean;
+}
+/** Options for {@link Client.send}. */
+export interface SendOptions extends DeliveryOptions {
+    /** The message id. The relay stores a repeated message only once. The default is random. */
+    id?: string;
+}
+/** Options for {@link Client.sendFile}. */
+export interface SendFileOptions extends DeliveryOptions {
+    /** The name that the recipient sees. The default is the name of the `File`. */
+    name?: string;
+    /** An id from `createUploadId()`. Another call with the same id and file resumes the upload. */
+    uploadId?: string;
+    onProgress?: files.OnProgress;
+}
+/** One device's client for a Heliograph cluster. */
+export declare class Client {
+    #private;
+    readonly deviceId: string;
+    /** The link that other devices pass to `addContact`. Share it over a channel that you trust. */
+    readonly contact: string;
+    private constructor();
+    /**
+     * Loads or creates the device's key in `store`, and registers the device if necessary.
+     *
+     * `urls` are the addresses of one cluster. The client moves to the next URL when a node fails.
+     * Throws `device_taken` if `deviceId` is registered with another key.
+     */
+    static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, options?: ClientOptions): Promise<Client>;
+    /**
+     * Saves another device's contact link in the store, and returns that device's id.
+     *
+     * Throws `contact_conflict` if the store has a different key for the device.
+     */
+    addContact(link: string): Promise<string>;
+    /** Removes a contact from the store. Messages from that device then become unreadable. */
+    removeContact(deviceId: string): Promise<void>;
+    /**
+     * Encrypts and sends a message to the contact `to`. Returns the message id when a majority of
+     * replicas has the message on disk.
+     *
+     * After a retryable error, the message may have been accepted. To retry without a duplicate,
+     * send the same content with `{ id: error.id }`.
+     */
+    send(to: string, content: string | Uint8Array, options?: SendOptions): Promise<string>;
+    /** Returns the encrypted bytes that `send` gives to the relay for the same arguments. */
+    encrypt(to: string, id: string, content: string | Uint8Array): Promise<Bytes>;
+    /**
+     * Yields the messages that wait in the device's mailbox, and then new messages as they arrive.
+     *
+     * The stream reconnects by itself, and yields each message once. A message stays on the relay
+     * until the app calls its `ack()`, so the next stream yields unacknowledged messages again. The
+     * stream ends when the loop is left or the client is closed. A client has one stream at a time.
+     */
+    messages(): AsyncGenerator<Message, void, undefined>;
+    /**
+     * Encrypts and uploads a file for the contact `to`. Returns the file id when the relay has
+     * accepted the whole file.
+     *
+     * After an error, send the same file with `{ uploadId: error.id }` to resume the upload.
+     */
+    sendFile(to: string, content: Blob, options?: SendFileOptions): Promise<string>;
+    /** Downloads, decrypts and authenticates a file in memory. Does not acknowledge `message`. */
+    downloadFile(message: Pick<FileMessage, "sender" | "fileId" | "size">, options?: files.DownloadOptions): Promise<File>;
+    /**
+     * Downloads a file and passes its decrypted content to `write`, part by part.
+     *
+     * The file is complete and authentic only when this method returns. Discard the output if this
+     * method throws.
+     */
+    streamFile(message: Pick<FileMessage, "sender" | "fileId" | "size">, write: (bytes: Bytes) => void | Promise<void>, options?: files.DownloadOptions): Promise<files.FileInfo>;
+    /**
+     * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
+     *
+     * The relay does not store signals, so they arrive only if both devices are running
+     * `messages()`. Returns `false` if this device has no open WebSocket.
+     */
+    sendSignal(to: string, content: string | Uint8Array): Promise<boolean>;
+    /** Returns the STUN and TURN servers that the relay's operator provides for WebRTC calls. */
+    iceServers(): Promise<{
+        urls: string | string[];
+        username?: string;
+        credential?: string;
+    }[]>;
+    /** Ends the message stream. Requests that are still in progress fail with `closed`. */
+    close(): Promise<void>;
+}

@@ -1,0 +1,40 @@
+import { type Relay } from "./relay.js";
+import { type Scope } from "./scope.js";
+/** Options for the connection that `messages()` opens. */
+export interface ConnectionOptions {
+    /**
+     * The time without traffic after which the client probes its connection, in milliseconds. The
+     * client reconnects if the connection stays silent for the same time again. The default is 30 s.
+     */
+    heartbeatMs?: number;
+    /** Called with a node's URL after connecting, and with `undefined` after losing the node. */
+    onConnectionChange?: (url: string | undefined) => void;
+}
+/** The fields of the relay's frames that this package reads. Which are present depends on `type`. */
+export interface Frame {
+    type: string;
+    code?: string;
+    message_id: string;
+    sender_message_id?: string;
+    sender_id: string;
+    priority: string;
+    seq: number;
+    timestamp_ms: number;
+    content: string;
+    content_lost?: boolean;
+    content_missing?: boolean;
+    copy_for?: string;
+    file_id: string;
+    size: number;
+    receipt_for: string;
+    status: "acknowledged" | "expired";
+    signal_id: string;
+}
+export declare class Connection {
+    #private;
+    constructor(relay: Relay, scope: Scope, options: ConnectionOptions, onFrame: (f: Frame) => void);
+    /** Sends a frame. Returns `false` if there is no connection that can send. */
+    send(frame: object): boolean;
+    /** Stays connected until the scope is closed. Throws if a reconnect would not help. */
+    run(): Promise<void>;
+}

@@ -1,0 +1,190 @@
+// A connection on which the relay pushes frames. It reconnects until its scope is closed.
+import { HeliographError } from "./errors.js";
+import { REQUEST_TIMEOUT_MS, isApiKeyRejected, responseError } from "./relay.js";
+import { backoffMs } from "./scope.js";
+/** Longer than the 25 s between the keepalive comments of an event stream. */
+const DEFAULT_HEARTBEAT_MS = 30_000;
+/** With 32 heartbeat intervals, the largest message can arrive over a link of 12 kbit/s. */
+const MAX_REPLY_INTERVALS = 32;
+const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [100, 2500];
+/** WebSocket close codes for an API key that is invalid or was revoked. */
+const KEY_REJECTED_CODES = [3000, 4401];
+/** WebSocket close codes for protocol errors, and for a banned device. */
+const PERMANENT_CODES = [1002, 1003, 1007, 3003];
+export class Connection {
+    #relay;
+    #scope;
+    #options;
+    #onFrame;
+    /** The transport, while it is authenticated. */
+    #transport;
+    /**
+     * The number of heartbeat intervals that a probe may take. A WebSocket shows nothing of a frame
+     * until the frame is complete, so a slow link can look dead. Each timeout doubles this number.
+     */
+    #replyIntervals = 1;
+    constructor(relay, scope, options, onFrame) {
+        this.#relay = relay;
+        this.#scope = scope;
+        this.#options = options;
+        this.#onFrame = onFrame;
+    }
+    /** Sends a frame. Returns `false` if there is no connection that can send. */
+    send(frame) {
+        this.#transport?.send?.(frame);
+        return this.#transport?.send !== undefined;
+    }
+    /** Stays connected until the scope is closed. Throws if a reconnect would not help. */
+    async run() {
+        let failures = 0;
+        let isKeyNew = false;
+        while (!this.#scope.isClosed) {
+            const { url, apiKey } = this.#relay;
+            try {
+                await this.#connect(url, apiKey, () => {
+                    [failures, isKeyNew] = [0, false];
+                    this.#options.onConnectionChange?.(url);
+                });
+            }
+            catch (error) {
+                if (isApiKeyRejected(error) && !isKeyNew) {
+                    isKeyNew = await this.#relay.renewApiKey(apiKey).then(() => true, ignoreIfRetryable);
+                }
+                else {
+                    ignoreIfRetryable(error);
+                }
+            }
+            if (this.#scope.isClosed)
+                return;
+            this.#relay.failOver(url);
+            await this.#scope.sleep(backoffMs(failures++, MIN_BACKOFF_MS, MAX_BACKOFF_MS));
+        }
+    }
+    /** Connects once, and returns when the connection has ended. */
+    async #connect(url, apiKey, onAuthenticated) {
+        const heartbeatMs = this.#options.heartbeatMs ?? DEFAULT_HEARTBEAT_MS;
+        let end = () => { };
+        const ended = new Promise((resolve) => (end = resolve));
+        let timer;
+        const setTimer = (ms, action) => {
+            clearTimeout(timer);
+            timer = setTimeout(action, ms);
+        };
+        const giveUp = () => {
+            this.#replyIntervals = Math.min(2 * this.#replyIntervals, MAX_REPLY_INTERVALS);
+            end();
+        };
+        const probe = () => {
+            // Browsers cannot send a Ping. The relay responds to this frame with an `unknown_type` error.
+            this.send({ type: "ping" });
+            setTimer(heartbeatMs * this.#replyIntervals, giveUp);
+        };
+        const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
+        const transport = open(url, apiKey, {
+            onAuthenticated: () => {
+                this.#transport = transport;
+                onAuthenticated();
+            },
+            onTraffic: () => setTimer(heartbeatMs, probe),
+            onFrame: (json) => {
+                const frame = JSON.parse(json);
+                if (frame.type === "error" && frame.code === "unknown_type")
+                    this.#replyIntervals = 1;
+                this.#onFrame(frame);
+            },
+            onEnd: end,
+        });
+        setTimer(Math.min(REQUEST_TIMEOUT_MS, 2 * heartbeatMs), () => end());
+        const remove = this.#scope.onClose(end);
+        const error = await ended;
+        remove();
+        clearTimeout(timer);
+        transport.close();
+        if (this.#transport) {
+            this.#transport = undefined;
+            this.#options.onConnectionChange?.(undefined);
+        }
+        if (error)
+            throw error;
+    }
+}
+function ignoreIfRetryable(error) {
+    if (error instanceof HeliographError && error.isRetryable)
+        return false;
+    throw error;
+}
+function openWebSocket(url, token, listener) {
+    const socket = new WebSocket(`${url.replace(/^http/, "ws")}/ws`);
+    const send = (frame) => socket.send(JSON.stringify(frame));
+    let isAuthenticated = false;
+    // Without `ack`, the relay would take the platform's automatic Pongs as acknowledgments.
+    socket.onopen = () => send({ type: "auth", token, ack: "explicit" });
+    socket.onmessage = ({ data }) => {
+        try {
+            listener.onTraffic();
+            if (isAuthenticated)
+                return listener.onFrame(data);
+            isAuthenticated = JSON.parse(data).type === "auth_success";
+            if (isAuthenticated)
+                listener.onAuthenticated();
+        }
+        catch (error) {
+            listener.onEnd(error);
+        }
+    };
+    // Some versions of Node.js report a failed handshake without a `close` event.
+    socket.onerror = () => listener.onEnd();
+    socket.onclose = ({ code }) => listener.onEnd(closeError(code));
+    return {
+        send,
+        close() {
+            socket.onopen = socket.onmessage = socket.onerror = socket.onclose = null;
+            socket.close();
+        },
+    };
+}
+function closeError(code) {
+    if (KEY_REJECTED_CODES.includes(code)) {
+        return new HeliographError("token_invalid", "The relay rejected the API key.", { status: 401 });
+    }
+    if (!PERMANENT_CODES.includes(code))
+        return undefined;
+    return code === 3003
+        ? new HeliographError("device_banned", "The relay's operator has banned this device.")
+        : new HeliographError("connection_rejected", `The relay closed the WebSocket (code ${code}).`);
+}
+/** Receives the same frames as server-sent events. Node.js 20 has `fetch`, but no WebSocket. */
+function openEventStream(url, token, listener) {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const lost = () => undefined;
+    const receive = async () => {
+        const headers = { Authorization: `Bearer ${token}` };
+        const response = await fetch(`${url}/api/v1/messages/stream`, { headers, signal }).catch(lost);
+        if (!response || signal.aborted)
+            return;
+        if (!response.ok) {
+            const body = await response.arrayBuffer().catch(lost);
+            throw responseError(response, new Uint8Array(body ?? new ArrayBuffer(0)));
+        }
+        listener.onTraffic();
+        listener.onAuthenticated();
+        const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+        let partialLine = "";
+        for (;;) {
+            const text = (await reader.read().catch(lost))?.value;
+            if (text === undefined || signal.aborted)
+                return;
+            listener.onTraffic();
+            const lines = text.split("\n");
+            lines[0] = partialLine + lines[0];
+            partialLine = lines.pop();
+            // The relay writes each frame on one line.
+            for (const line of lines)
+                if (line.startsWith("data:"))
+                    listener.onFrame(line.slice(5));
+        }
+    };
+    receive().then(() => listener.onEnd(), listener.onEnd);
+    return { close: () => controller.abort() };
+}

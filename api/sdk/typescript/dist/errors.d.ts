@@ -1,0 +1,38 @@
+/** Details of a {@link HeliographError}. */
+export interface ErrorDetails extends ErrorOptions {
+    status?: number;
+    retryAfterMs?: number;
+    id?: string;
+}
+/**
+ * An error from this package.
+ *
+ * `code` is one of the relay's error codes, such as `mailbox_full`, or one of these:
+ *
+ * - `unreachable`: no node responded. A message may or may not have been accepted.
+ * - `invalid_argument`: a URL, device id or contact link is malformed.
+ * - `unknown_contact`: the other device has not been added with `addContact`.
+ * - `contact_conflict`: the store has a different key for the same device.
+ * - `not_encrypted`: the sender did not encrypt a message or file.
+ * - `file_changed`: a file was modified during its upload.
+ * - `decryption_failed`: the data was modified, or the claimed sender did not encrypt it.
+ * - `gateway_mismatch`: the relay's name does not match its URL.
+ * - `invalid_store`: a stored key is corrupt.
+ * - `unsupported`: the platform lacks a required feature.
+ * - `already_receiving`: another `messages()` loop of the client is running.
+ * - `connection_rejected`: the relay closed the WebSocket, and a reconnect would not help.
+ * - `closed`: the client has been closed.
+ */
+export declare class HeliographError extends Error {
+    readonly name = "HeliographError";
+    readonly code: string;
+    /** The HTTP status, if the error comes from an HTTP response. */
+    readonly status: number | undefined;
+    /** The time that the relay asks the client to wait before a retry, in milliseconds. */
+    readonly retryAfterMs: number | undefined;
+    /** The id of the message or upload that failed. Pass the id to a retry to avoid a duplicate. */
+    readonly id: string | undefined;
+    constructor(code: string, message: string, details?: ErrorDetails);
+    /** Whether the same request may succeed later or on another node. */
+    get isRetryable(): boolean;
+}

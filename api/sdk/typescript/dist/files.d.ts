@@ -1,0 +1,55 @@
+import { type Bytes } from "./bytes.js";
+import type { Contact } from "./contact.js";
+import { type Identity } from "./identity.js";
+import type { Relay } from "./relay.js";
+/** Receives the number of encrypted bytes that have been transferred, and their total. */
+export type OnProgress = (done: number, total: number) => void;
+/** The authenticated metadata of a file. */
+export interface FileInfo {
+    /** The name that the sender chose. Never use this name as a path. */
+    name: string;
+    /** The time at which the upload began, by the sender's clock. */
+    sentAt: Date;
+}
+/** Options for downloading a file. */
+export interface DownloadOptions {
+    onProgress?: OnProgress;
+    /** Receives the encrypted bytes as they arrive. Save the bytes to be able to resume. */
+    onEncrypted?: (bytes: Bytes) => void | Promise<void>;
+    /** The bytes that `onEncrypted` received in earlier attempts to download the same file. */
+    resumeFrom?: Iterable<Uint8Array> | AsyncIterable<Uint8Array>;
+}
+/**
+ * Returns a new id for `Client.sendFile`. Save the id to be able to resume the upload.
+ *
+ * The id contains the current time, because a resumed upload must encrypt the same time again.
+ */
+export declare const createUploadId: () => string;
+/** An encrypted file whose chunks are computed on demand, in any order. */
+export interface EncryptedFile {
+    size: number;
+    chunkCount: number;
+    /** Returns the offset in the encrypted file at which the first `count` chunks end. */
+    endOf(count: number): number;
+    chunk(index: number): Promise<Bytes>;
+}
+/**
+ * Prepares the encryption of a file. The same arguments always give the same bytes.
+ *
+ * This function reads the file once to derive the ephemeral key from the content. Only the test
+ * vectors pass `ephemeralIkm`.
+ */
+export declare function encryptFile(own: Identity, to: Contact, file: {
+    content: Blob;
+    name: string;
+    uploadId: string;
+}, ephemeralIkm?: Bytes): Promise<EncryptedFile>;
+/** Decrypts a file from `from` into `write`. Discard all output if this function throws. */
+export declare function decryptFile(own: Identity, from: Contact, encrypted: AsyncIterator<Uint8Array> | Iterator<Uint8Array>, write: (bytes: Bytes) => void | Promise<void>): Promise<FileInfo>;
+/** Uploads the chunks that the relay does not have yet. Returns the file id. */
+export declare function upload(relay: Relay, file: EncryptedFile, fields: object, onProgress?: OnProgress): Promise<string>;
+/** Yields the encrypted bytes of a file: first those of earlier attempts, and then the rest. */
+export declare function download(relay: Relay, { fileId, size }: {
+    fileId: string;
+    size: number;
+}, { onProgress, onEncrypted, resumeFrom }: DownloadOptions): AsyncGenerator<Uint8Array>;

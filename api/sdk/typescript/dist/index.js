@@ -1,0 +1,5 @@
+// The part of the package that runs in both browsers and Node.js.
+export { Client } from "./client.js";
+export { HeliographError } from "./errors.js";
+export { createUploadId } from "./files.js";
+export { IndexedDbStore, MemoryStore } from "./store.js";

@@ -1,0 +1,45 @@
+// The messages that an app receives, and the queue in which they wait for the app.
+/**
+ * The number of acknowledged messages that are remembered. A message can be delivered again while
+ * its acknowledgment is still in flight. The relay sends at most 1,024 messages ahead.
+ */
+const MAX_ACKNOWLEDGED = 1024;
+const keyOf = (frame) => `${frame.priority} ${frame.seq} ${frame.message_id}`;
+/**
+ * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
+ *
+ * The relay's mailbox limit bounds this queue, because every queued message is unacknowledged.
+ */
+export class Inbox {
+    #frames = [];
+    #unacknowledged = new Set();
+    #acknowledged = new Set();
+    #isClosed = false;
+    #wake = () => { };
+    push(frame) {
+        const key = keyOf(frame);
+        if (this.#unacknowledged.has(key) || this.#acknowledged.has(key))
+            return;
+        this.#unacknowledged.add(key);
+        this.#frames.push(frame);
+        this.#wake();
+    }
+    markAcknowledged(frame) {
+        this.#unacknowledged.delete(keyOf(frame));
+        this.#acknowledged.add(keyOf(frame));
+        if (this.#acknowledged.size > MAX_ACKNOWLEDGED) {
+            this.#acknowledged.delete(this.#acknowledged.values().next().value);
+        }
+    }
+    close() {
+        this.#isClosed = true;
+        this.#wake();
+    }
+    /** Waits for the next frame. Returns `undefined` after `close()`. */
+    async next() {
+        if (!this.#frames.length && !this.#isClosed) {
+            await new Promise((resolve) => (this.#wake = resolve));
+        }
+        return this.#isClosed ? undefined : this.#frames.shift();
+    }
+}

@@ -1,0 +1,31 @@
+import type { Bytes } from "./bytes.js";
+import type { Client } from "./client.js";
+import type { FileInfo, OnProgress } from "./files.js";
+import type { FileMessage } from "./messages.js";
+import type { KeyStore } from "./store.js";
+/**
+ * A store for Node.js that uses the same files as `heliograph --key-file`.
+ *
+ * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
+ * file's directory, so devices whose key files are in the same directory share their contacts.
+ */
+export declare class FileStore implements KeyStore {
+    #private;
+    /** Uses `keyFile`, such as `alice.key`. The file and its directory are created if necessary. */
+    constructor(keyFile: string);
+    loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
+    loadApiKey(deviceId: string): Promise<string | undefined>;
+    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadContact(deviceId: string): Promise<string | undefined>;
+    saveContact(deviceId: string, link: string): Promise<void>;
+    removeContact(deviceId: string): Promise<void>;
+}
+/**
+ * Downloads and decrypts a file to `path`, without holding the file in memory.
+ *
+ * `path` must not exist, and is created only after the whole file has been authenticated. The
+ * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
+ */
+export declare function saveFile(client: Client, message: Pick<FileMessage, "sender" | "fileId" | "size">, path: string, { onProgress }?: {
+    onProgress?: OnProgress;
+}): Promise<FileInfo>;

@@ -1,0 +1,181 @@
+// The part of the package that needs Node.js.
+import { createReadStream } from "node:fs";
+import { link, mkdir, open, readFile, readdir, rename, rm } from "node:fs/promises";
+import { dirname, join, resolve } from "node:path";
+import { formatContact, parseContact } from "./contact.js";
+import { HeliographError } from "./errors.js";
+const CONTACT_EXTENSION = ".contact";
+const [PRIVATE_MODE, PUBLIC_MODE] = [0o600, 0o644];
+/**
+ * A store for Node.js that uses the same files as `heliograph --key-file`.
+ *
+ * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
+ * file's directory, so devices whose key files are in the same directory share their contacts.
+ */
+export class FileStore {
+    #keyFile;
+    #directory;
+    /** Uses `keyFile`, such as `alice.key`. The file and its directory are created if necessary. */
+    constructor(keyFile) {
+        if (keyFile.endsWith(CONTACT_EXTENSION)) {
+            const message = `${keyFile} has the extension of a contact file. Choose another name.`;
+            throw new HeliographError("invalid_argument", message);
+        }
+        this.#keyFile = resolve(keyFile);
+        this.#directory = dirname(this.#keyFile);
+    }
+    async loadOrCreateSecret(newSecret) {
+        if ((await readIfExists(this.#keyFile)) === undefined) {
+            await mkdir(this.#directory, { recursive: true, mode: 0o700 });
+            await createFile(this.#keyFile, `${Buffer.from(newSecret).toString("hex")}\n`, PRIVATE_MODE);
+        }
+        const hex = (await readFile(this.#keyFile, "utf8")).trim();
+        if (!/^[0-9a-f]{64}$/i.test(hex)) {
+            const message = `The key file ${this.#keyFile} must contain 64 hexadecimal digits.`;
+            throw new HeliographError("invalid_store", message);
+        }
+        return new Uint8Array(Buffer.from(hex, "hex"));
+    }
+    async loadApiKey(deviceId) {
+        const text = await readIfExists(`${this.#keyFile}.api-key`);
+        try {
+            const { device, api_key } = JSON.parse(text ?? "{}");
+            return device === deviceId && typeof api_key === "string" ? api_key : undefined;
+        }
+        catch {
+            // The client registers again, which replaces the invalid file.
+            return undefined;
+        }
+    }
+    async saveApiKey(deviceId, apiKey) {
+        const json = JSON.stringify({ device: deviceId, api_key: apiKey });
+        await writeAtomically(`${this.#keyFile}.api-key`, json, PRIVATE_MODE, rename);
+    }
+    async loadContact(deviceId) {
+        const files = await this.#contactFiles(deviceId);
+        const links = [...new Set(files.values())];
+        if (links.length > 1) {
+            throw new HeliographError("contact_conflict", `${[...files.keys()].join(" and ")} contain different keys for the same device. Ask the ` +
+                "device's owner which key is correct, and delete the other file.");
+        }
+        return links[0];
+    }
+    async saveContact(deviceId, link) {
+        const name = deviceId.replace(/[^\p{L}\p{N}_+.-]/gu, "_").replace(/^\.+/, "") || "_";
+        // Different ids can map to the same name. The loop ends at the first unused number.
+        for (let number = 0;; number++) {
+            const path = join(this.#directory, name + (number ? `-${number}` : "") + CONTACT_EXTENSION);
+            if (await createFile(path, `${link}\n`, PUBLIC_MODE))
+                return;
+        }
+    }
+    async removeContact(deviceId) {
+        for (const path of (await this.#contactFiles(deviceId)).keys())
+            await rm(path, { force: true });
+    }
+    /** Returns the path and the link of each contact file for `deviceId`. */
+    async #contactFiles(deviceId) {
+        const files = new Map();
+        for (const name of await readdir(this.#directory)) {
+            const path = join(this.#directory, name);
+            const text = name.endsWith(CONTACT_EXTENSION) ? await readIfExists(path) : undefined;
+            if (text === undefined)
+                continue;
+            try {
+                const contact = parseContact(text);
+                if (contact.deviceId === deviceId)
+                    files.set(path, formatContact(contact));
+            }
+            catch (cause) {
+                const message = `${path} does not contain a contact link. Fix or delete the file.`;
+                throw new HeliographError("invalid_store", message, { cause });
+            }
+        }
+        return files;
+    }
+}
+/**
+ * Downloads and decrypts a file to `path`, without holding the file in memory.
+ *
+ * `path` must not exist, and is created only after the whole file has been authenticated. The
+ * encrypted bytes are kept in `PATH.FILE_ID.part` until then, so another call resumes the download.
+ */
+export async function saveFile(client, message, path, { onProgress } = {}) {
+    const partPath = `${path}.${encodeURIComponent(message.fileId)}.part`;
+    const plainPath = `${partPath}.decrypted`;
+    const part = await open(partPath, "a", PRIVATE_MODE);
+    let plain;
+    try {
+        const output = (plain = await open(plainPath, "w", PRIVATE_MODE));
+        const info = await client.streamFile(message, (bytes) => output.appendFile(bytes), {
+            onProgress,
+            resumeFrom: readChunks(partPath),
+            onEncrypted: (bytes) => part.appendFile(bytes),
+        });
+        await output.sync();
+        await link(plainPath, path);
+        await syncDirectory(dirname(path));
+        await rm(partPath);
+        return info;
+    }
+    catch (error) {
+        // The saved bytes may be corrupt, for example after a power failure. Do not resume from them.
+        if (hasCode(error, "decryption_failed") || hasCode(error, "not_encrypted"))
+            await rm(partPath);
+        throw error;
+    }
+    finally {
+        await Promise.all([part.close(), plain?.close()]);
+        await rm(plainPath, { force: true });
+    }
+}
+/** Opens the file only when the first chunk is requested. */
+async function* readChunks(path) {
+    yield* createReadStream(path);
+}
+const hasCode = (error, code) => error.code === code;
+async function readIfExists(path) {
+    try {
+        return await readFile(path, "utf8");
+    }
+    catch (error) {
+        if (hasCode(error, "ENOENT"))
+            return undefined;
+        throw error;
+    }
+}
+/** Creates a file. Returns `false` and changes nothing if the file already exists. */
+async function createFile(path, text, mode) {
+    try {
+        await writeAtomically(path, text, mode, link);
+        return true;
+    }
+    catch (error) {
+        if (hasCode(error, "EEXIST"))
+            return false;
+        throw error;
+    }
+}
+/** Syncs a temporary file and then publishes it as `path`, so that no reader sees part of it. */
+async function writeAtomically(path, text, mode, publish) {
+    const temporary = `${path}.${crypto.randomUUID()}.tmp`;
+    try {
+        const file = await open(temporary, "wx", mode);
+        await file
+            .writeFile(text)
+            .then(() => file.sync())
+            .finally(() => file.close());
+        await publish(temporary, path);
+    }
+    finally {
+        await rm(temporary, { force: true });
+    }
+    await syncDirectory(dirname(path));
+}
+async function syncDirectory(path) {
+    // Windows cannot sync a directory.
+    if (process.platform === "win32")
+        return;
+    const directory = await open(path);
+    await directory.sync().finally(() => directory.close());
+}

@@ -1,0 +1,55 @@
+import { type Bytes } from "./bytes.js";
+import { HeliographError } from "./errors.js";
+import { type Identity } from "./identity.js";
+import { Scope } from "./scope.js";
+import type { KeyStore } from "./store.js";
+/** Longer than the relay's own timeout of 10 s, so that the relay's error arrives first. */
+export declare const REQUEST_TIMEOUT_MS = 15000;
+/** Options for requests to the relay. */
+export interface RelayOptions {
+    /** The time for which a failed request is retried, in milliseconds. The default is 30 s. */
+    retryMs?: number;
+    /**
+     * The host name of the relay's public URL. Set this name if you connect to another address, such
+     * as the IP address of a node. The client registers only with a relay that has the expected name.
+     */
+    gatewayName?: string;
+}
+interface Request {
+    path: string;
+    /** The JSON body. A request with a body is a POST, and any other request is a GET. */
+    body?: object;
+    headers?: Record<string, string>;
+    /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
+    transferBytes?: number;
+}
+export declare class Relay {
+    #private;
+    readonly scope: Scope;
+    apiKey: string;
+    constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions);
+    /** The URL of the node that gets the next request. */
+    get url(): string;
+    /** Moves to the node after `url`, unless a concurrent request has already moved on. */
+    failOver(url: string): void;
+    /** Loads the saved API key, or registers the device if there is none. */
+    signIn(): Promise<void>;
+    /** Registers again, unless a concurrent request has already replaced the key `rejected`. */
+    renewApiKey(rejected: string): Promise<void>;
+    /** Makes an authenticated request, and returns its JSON response. */
+    json<T>(request: Request): Promise<T>;
+    /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */
+    range(path: string, start: number, end: number): Promise<Bytes>;
+}
+/** Validates the URLs of the nodes, and removes trailing slashes. */
+export declare function parseUrls(urls: string | readonly string[]): string[];
+/**
+ * Throws unless a challenge names the expected relay. Without this check, a malicious relay could
+ * forward another relay's challenge, and use the signature to register there as this device.
+ */
+export declare function checkGatewayName(name: string, expected: string): void;
+/** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
+export declare const isApiKeyRejected: (error: unknown) => boolean;
+export declare const closedError: () => HeliographError;
+export declare function responseError({ status, headers }: Response, body: Bytes): HeliographError;
+export {};

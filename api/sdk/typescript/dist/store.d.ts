@@ -1,0 +1,41 @@
+import type { Bytes } from "./bytes.js";
+/** Persistent storage for one device. Use a separate store for each device. */
+export interface KeyStore {
+    /**
+     * Returns the device's 32-byte secret. If there is none yet, durably stores and returns
+     * `newSecret`. An existing secret must never be replaced.
+     */
+    loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
+    /** Returns the API key that was saved for `deviceId`. */
+    loadApiKey(deviceId: string): Promise<string | undefined>;
+    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    /** Returns the contact link that was saved for the other device `deviceId`. */
+    loadContact(deviceId: string): Promise<string | undefined>;
+    saveContact(deviceId: string, link: string): Promise<void>;
+    removeContact(deviceId: string): Promise<void>;
+}
+/**
+ * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
+ * registered again with another key.
+ */
+export declare class MemoryStore implements KeyStore {
+    #private;
+    loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
+    loadApiKey(deviceId: string): Promise<string | undefined>;
+    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadContact(deviceId: string): Promise<string | undefined>;
+    saveContact(deviceId: string, link: string): Promise<void>;
+    removeContact(deviceId: string): Promise<void>;
+}
+/** A store for browsers. Every script of the same origin can read the keys in the store. */
+export declare class IndexedDbStore implements KeyStore {
+    #private;
+    /** Uses the IndexedDB database `heliograph:NAME`, and creates the database if necessary. */
+    constructor(name: string);
+    loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
+    loadApiKey(deviceId: string): Promise<string | undefined>;
+    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadContact(deviceId: string): Promise<string | undefined>;
+    saveContact(deviceId: string, link: string): Promise<void>;
+    removeContact(deviceId: string): Promise<void>;
+}

@@ -1,0 +1,76 @@
+// Storage for a device's private key, API key and contacts.
+/**
+ * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
+ * registered again with another key.
+ */
+export class MemoryStore {
+    #secret;
+    #apiKeys = new Map();
+    #contacts = new Map();
+    async loadOrCreateSecret(newSecret) {
+        return (this.#secret ??= newSecret);
+    }
+    async loadApiKey(deviceId) {
+        return this.#apiKeys.get(deviceId);
+    }
+    async saveApiKey(deviceId, apiKey) {
+        this.#apiKeys.set(deviceId, apiKey);
+    }
+    async loadContact(deviceId) {
+        return this.#contacts.get(deviceId);
+    }
+    async saveContact(deviceId, link) {
+        this.#contacts.set(deviceId, link);
+    }
+    async removeContact(deviceId) {
+        this.#contacts.delete(deviceId);
+    }
+}
+const OBJECT_STORE = "keys";
+/** A store for browsers. Every script of the same origin can read the keys in the store. */
+export class IndexedDbStore {
+    #databaseName;
+    /** Uses the IndexedDB database `heliograph:NAME`, and creates the database if necessary. */
+    constructor(name) {
+        this.#databaseName = `heliograph:${name}`;
+    }
+    loadOrCreateSecret(newSecret) {
+        // One transaction reads and writes, so two tabs that start together get the same secret.
+        return this.#transact("readwrite", (store) => {
+            store.count("secret").onsuccess = ({ target }) => {
+                if (target.result === 0)
+                    store.add(newSecret, "secret");
+            };
+            return store.get("secret");
+        }).then((existing) => existing ?? newSecret);
+    }
+    loadApiKey(deviceId) {
+        return this.#transact("readonly", (store) => store.get(["api-key", deviceId]));
+    }
+    async saveApiKey(deviceId, apiKey) {
+        await this.#transact("readwrite", (store) => store.put(apiKey, ["api-key", deviceId]));
+    }
+    loadContact(deviceId) {
+        return this.#transact("readonly", (store) => store.get(["contact", deviceId]));
+    }
+    async saveContact(deviceId, link) {
+        await this.#transact("readwrite", (store) => store.put(link, ["contact", deviceId]));
+    }
+    async removeContact(deviceId) {
+        await this.#transact("readwrite", (store) => store.delete(["contact", deviceId]));
+    }
+    /** Runs a transaction, and returns the result of `action`'s request after the commit. */
+    #transact(mode, action) {
+        return new Promise((resolve, reject) => {
+            const opening = indexedDB.open(this.#databaseName, 1);
+            opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
+            opening.onsuccess = () => resolve(opening.result);
+            opening.onerror = () => reject(opening.error);
+        }).then((database) => new Promise((resolve, reject) => {
+            const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });
+            const request = action(transaction.objectStore(OBJECT_STORE));
+            transaction.oncomplete = () => resolve(request.result);
+            transaction.onabort = () => reject(transaction.error);
+        }).finally(() => database.close()));
+    }
+}

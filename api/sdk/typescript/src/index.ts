@@ -1,0 +1,16 @@
+// The part of the package that runs in both browsers and Node.js.
+
+export { Client } from "./client.js";
+export type { ClientOptions, DeliveryOptions, SendFileOptions, SendOptions } from "./client.js";
+export { HeliographError } from "./errors.js";
+export { createUploadId } from "./files.js";
+export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
+export type {
+  DecryptedMessage,
+  FileMessage,
+  Message,
+  Receipt,
+  UnreadableMessage,
+} from "./messages.js";
+export { IndexedDbStore, MemoryStore } from "./store.js";
+export type { KeyStore } from "./store.js";

@@ -1,0 +1,107 @@
+// The messages that an app receives, and the queue in which they wait for the app.
+
+import type { Bytes } from "./bytes.js";
+import type { Frame } from "./connection.js";
+
+/**
+ * The number of acknowledged messages that are remembered. A message can be delivered again while
+ * its acknowledgment is still in flight. The relay sends at most 1,024 messages ahead.
+ */
+const MAX_ACKNOWLEDGED = 1024;
+
+/** The properties of every received message. */
+export interface BaseMessage {
+  /** The id that the sender chose. Together with `sender`, it identifies a repeated message. */
+  id: string;
+  /** The sender's device id. It is authenticated only if the message has the type `message`. */
+  sender: string;
+  /** The time at which the relay accepted the message. */
+  acceptedAt: Date;
+  /** Deletes the message from the relay. Call this after the app has processed the message. */
+  ack(): Promise<void>;
+}
+
+/** A message that was decrypted, which also proves who sent it. */
+export interface DecryptedMessage extends BaseMessage {
+  type: "message";
+  bytes: Bytes;
+  /** The content, decoded as UTF-8. */
+  readonly text: string;
+  /** The encrypted content, as the relay stored it. */
+  envelope: Bytes;
+}
+
+/** The announcement of a file. Only a successful download proves who sent the file. */
+export interface FileMessage extends BaseMessage {
+  type: "file";
+  fileId: string;
+  /** The size of the encrypted file in bytes. */
+  size: number;
+}
+
+/** The relay's report on a message that was sent with `receipt: true`. It is not authenticated. */
+export interface Receipt extends BaseMessage {
+  type: "receipt";
+  /** The id of the message that this device sent. */
+  receiptFor: string;
+  status: "acknowledged" | "expired";
+}
+
+/** A message whose content and sender cannot be verified. It stays on the relay until `ack()`. */
+export interface UnreadableMessage extends BaseMessage {
+  type: "unreadable";
+  /**
+   * `unknown_contact`, `not_encrypted`, `decryption_failed`, `content_lost`, `linked_device`, or
+   * the code of an error from the key store.
+   */
+  reason: string;
+  /** An explanation of `reason` for developers. */
+  detail: string;
+}
+
+/** Anything that `Client.messages()` yields. Check `type` first. */
+export type Message = DecryptedMessage | FileMessage | Receipt | UnreadableMessage;
+
+const keyOf = (frame: Frame) => `${frame.priority} ${frame.seq} ${frame.message_id}`;
+
+/**
+ * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
+ *
+ * The relay's mailbox limit bounds this queue, because every queued message is unacknowledged.
+ */
+export class Inbox {
+  #frames: Frame[] = [];
+  #unacknowledged = new Set<string>();
+  #acknowledged = new Set<string>();
+  #isClosed = false;
+  #wake = () => {};
+
+  push(frame: Frame): void {
+    const key = keyOf(frame);
+    if (this.#unacknowledged.has(key) || this.#acknowledged.has(key)) return;
+    this.#unacknowledged.add(key);
+    this.#frames.push(frame);
+    this.#wake();
+  }
+
+  markAcknowledged(frame: Frame): void {
+    this.#unacknowledged.delete(keyOf(frame));
+    this.#acknowledged.add(keyOf(frame));
+    if (this.#acknowledged.size > MAX_ACKNOWLEDGED) {
+      this.#acknowledged.delete(this.#acknowledged.values().next().value!);
+    }
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#wake();
+  }
+
+  /** Waits for the next frame. Returns `undefined` after `close()`. */
+  async next(): Promise<Frame | undefined> {
+    if (!this.#frames.length && !this.#isClosed) {
+      await new Promise<void>((resolve) => (this.#wake = resolve));
+    }
+    return this.#isClosed ? undefined : this.#frames.shift();
+  }
+}

@@ -1,0 +1,248 @@
+// HTTP requests to a cluster, with registration, retries and failover between nodes.
+
+import { type Bytes, fromUtf8, toBase64 } from "./bytes.js";
+import { HeliographError } from "./errors.js";
+import { type Identity, sign } from "./identity.js";
+import { Scope, backoffMs } from "./scope.js";
+import type { KeyStore } from "./store.js";
+
+/** Longer than the relay's own timeout of 10 s, so that the relay's error arrives first. */
+export const REQUEST_TIMEOUT_MS = 15_000;
+/** Long enough for several leader elections, each of which takes 2 to 4 s. */
+const DEFAULT_RETRY_MS = 30_000;
+const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [25, 1000];
+
+/** Options for requests to the relay. */
+export interface RelayOptions {
+  /** The time for which a failed request is retried, in milliseconds. The default is 30 s. */
+  retryMs?: number;
+  /**
+   * The host name of the relay's public URL. Set this name if you connect to another address, such
+   * as the IP address of a node. The client registers only with a relay that has the expected name.
+   */
+  gatewayName?: string;
+}
+
+interface Request {
+  path: string;
+  /** The JSON body. A request with a body is a POST, and any other request is a GET. */
+  body?: object;
+  headers?: Record<string, string>;
+  /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
+  transferBytes?: number;
+}
+
+/** The body of an error response (RFC 9457). */
+interface Problem {
+  code?: string;
+  detail?: string;
+  errors?: { field: string; detail: string }[];
+}
+
+export class Relay {
+  readonly scope = new Scope();
+  apiKey = "";
+  #urls: string[];
+  #index = 0;
+  #identity: Identity;
+  #store: KeyStore;
+  #options: RelayOptions;
+  #registration: Promise<void> | undefined;
+
+  constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions) {
+    this.#urls = urls;
+    this.#identity = identity;
+    this.#store = store;
+    this.#options = options;
+  }
+
+  /** The URL of the node that gets the next request. */
+  get url(): string {
+    return this.#urls[this.#index]!;
+  }
+
+  /** Moves to the node after `url`, unless a concurrent request has already moved on. */
+  failOver(url: string): void {
+    if (url === this.url) this.#index = (this.#index + 1) % this.#urls.length;
+  }
+
+  /** Loads the saved API key, or registers the device if there is none. */
+  async signIn(): Promise<void> {
+    this.apiKey = (await this.#store.loadApiKey(this.#identity.deviceId)) ?? "";
+    await this.renewApiKey("");
+  }
+
+  /** Registers again, unless a concurrent request has already replaced the key `rejected`. */
+  async renewApiKey(rejected: string): Promise<void> {
+    if (this.apiKey !== rejected) return;
+    this.#registration ??= this.#retry((url) => this.#register(url)).finally(() => {
+      this.#registration = undefined;
+    });
+    await this.#registration;
+  }
+
+  /** Makes an authenticated request, and returns its JSON response. */
+  json<T>(request: Request): Promise<T> {
+    return this.#authenticated(async (url, apiKey) =>
+      parseJson<T>(url, (await this.#fetch(url, request, apiKey)).body),
+    );
+  }
+
+  /** Downloads the bytes of `path` from `start` up to `end`. Returns fewer if the file ends. */
+  range(path: string, start: number, end: number): Promise<Bytes> {
+    const headers = { Range: `bytes=${start}-${end - 1}` };
+    return this.#authenticated(async (url, apiKey) => {
+      try {
+        const request = { path, headers, transferBytes: end - start };
+        const { status, body } = await this.#fetch(url, request, apiKey);
+        // A proxy may ignore the range and return the whole file.
+        return status === 206 ? body : body.subarray(start);
+      } catch (error) {
+        if (error instanceof HeliographError && error.status === 416) return new Uint8Array();
+        throw error;
+      }
+    });
+  }
+
+  async #authenticated<T>(attempt: (url: string, apiKey: string) => Promise<T>): Promise<T> {
+    let usedKey = "";
+    const run = () => this.#retry((url) => attempt(url, (usedKey = this.apiKey)));
+    try {
+      return await run();
+    } catch (error) {
+      if (!isApiKeyRejected(error)) throw error;
+      await this.renewApiKey(usedKey);
+      return run();
+    }
+  }
+
+  /** Tries each node in turn until `attempt` succeeds, fails permanently or runs out of time. */
+  async #retry<T>(attempt: (url: string) => Promise<T>): Promise<T> {
+    const deadline = performance.now() + (this.#options.retryMs ?? DEFAULT_RETRY_MS);
+    for (let failures = 1; ; failures++) {
+      const url = this.url;
+      try {
+        return await attempt(url);
+      } catch (error) {
+        if (!(error instanceof HeliographError && error.isRetryable)) throw error;
+        this.failOver(url);
+        const rounds = failures / this.#urls.length;
+        const backoff = Number.isInteger(rounds)
+          ? backoffMs(rounds - 1, MIN_BACKOFF_MS, MAX_BACKOFF_MS)
+          : 0;
+        const delayMs = (error.retryAfterMs ?? 0) + backoff;
+        if (performance.now() + delayMs >= deadline) throw error;
+        await this.scope.sleep(delayMs);
+      }
+    }
+  }
+
+  async #register(url: string): Promise<void> {
+    const { deviceId, signing } = this.#identity;
+    const path = `/api/v1/auth/challenge?device_id=${encodeURIComponent(deviceId)}`;
+    const { body: issued } = await this.#fetch(url, { path });
+    const { text, challenge } = parseJson<{ text: string; challenge: string }>(url, issued);
+    checkGatewayName(text.split("\n")[0]!, this.#options.gatewayName ?? new URL(url).hostname);
+    const body = {
+      device_id: deviceId,
+      public_key: toBase64(signing.publicKey),
+      challenge,
+      signature: toBase64(await sign(this.#identity, text)),
+    };
+    const { body: registered } = await this.#fetch(url, { path: "/api/v1/auth/register", body });
+    const { api_key } = parseJson<{ api_key: string }>(url, registered);
+    await this.#store.saveApiKey(deviceId, api_key);
+    this.apiKey = api_key;
+  }
+
+  /** Makes one attempt. The timeout covers the response body. */
+  async #fetch(url: string, request: Request, apiKey?: string) {
+    const headers = new Headers(request.headers);
+    headers.set("X-MOSA-Timestamp", String(Math.floor(Date.now() / 1000)));
+    if (apiKey) headers.set("Authorization", `Bearer ${apiKey}`);
+    if (request.body) headers.set("Content-Type", "application/json");
+    const init = request.body ? { method: "POST", body: JSON.stringify(request.body) } : {};
+    const controller = new AbortController();
+    const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
+    const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);
+    const remove = this.scope.onClose(() => controller.abort());
+    let response, body;
+    try {
+      response = await fetch(url + request.path, { ...init, headers, signal: controller.signal });
+      body = new Uint8Array(await response.arrayBuffer());
+    } catch (cause) {
+      throw this.scope.isClosed ? closedError() : unreachable(url, cause);
+    } finally {
+      clearTimeout(timer);
+      remove();
+    }
+    if (!response.ok) throw responseError(response, body);
+    return { status: response.status, body };
+  }
+}
+
+/** Validates the URLs of the nodes, and removes trailing slashes. */
+export function parseUrls(urls: string | readonly string[]): string[] {
+  const list = typeof urls === "string" ? [urls] : urls;
+  if (!list.length || !list.every((url) => /^https?:\/\/[^?#]+$/.test(url) && URL.canParse(url))) {
+    const message = "Invalid relay URL. Pass one or more URLs such as https://relay.example.org.";
+    throw new HeliographError("invalid_argument", message);
+  }
+  return list.map((url) => url.replace(/\/+$/, ""));
+}
+
+/**
+ * Throws unless a challenge names the expected relay. Without this check, a malicious relay could
+ * forward another relay's challenge, and use the signature to register there as this device.
+ */
+export function checkGatewayName(name: string, expected: string): void {
+  // A relay without a public URL generates a name. Any server could claim such a name, so it is
+  // accepted only from this machine.
+  const isLocal =
+    /^heliograph-[0-9a-f]{16}$/i.test(name) &&
+    /^(localhost|127(\.\d+){3}|\[::1\])$/i.test(expected);
+  if (isLocal || name.toLowerCase() === expected.toLowerCase()) return;
+  throw new HeliographError(
+    "gateway_mismatch",
+    `The relay identifies itself as ${JSON.stringify(name)}, not as ${expected}. Use the relay's ` +
+      "public URL, or set the `gatewayName` option if you trust that name.",
+  );
+}
+
+/** A 401 about the timestamp means that the clock is wrong, which a new API key does not fix. */
+export const isApiKeyRejected = (error: unknown): boolean =>
+  error instanceof HeliographError && error.status === 401 && !error.code.startsWith("timestamp_");
+
+export const closedError = () => new HeliographError("closed", "The client has been closed.");
+
+function unreachable(url: string, cause: unknown): HeliographError {
+  // Node.js reports "fetch failed", and puts the reason into a nested error.
+  const error = cause as Error & { cause?: Error & { code?: string } };
+  const reason = error.cause?.message || error.cause?.code || error.message;
+  // The path is left out because it can contain an invitation token.
+  const message = `Cannot reach the relay at ${new URL(url).origin} (${reason}).`;
+  return new HeliographError("unreachable", message, { cause });
+}
+
+function parseJson<T>(url: string, body: Bytes): T {
+  try {
+    return JSON.parse(fromUtf8(body));
+  } catch {
+    throw unreachable(url, new Error("the response is not JSON"));
+  }
+}
+
+export function responseError({ status, headers }: Response, body: Bytes): HeliographError {
+  let problem: Problem = {};
+  try {
+    problem = JSON.parse(fromUtf8(body)) ?? {};
+  } catch {
+    // The response came from a proxy, which does not use the relay's error format.
+  }
+  const code = problem.code ?? (status === 413 ? "body_too_large" : `http_${status}`);
+  const fields = (problem.errors ?? []).map(({ field, detail }) => ` ${field}: ${detail}`);
+  const message =
+    (problem.detail ?? `The server returned HTTP status ${status}.`) + fields.join("");
+  const retryAfterMs = Number(headers.get("Retry-After")) * 1000 || undefined;
+  return new HeliographError(code, message, { status, retryAfterMs });
+}

@@ -1,0 +1,115 @@
+// Storage for a device's private key, API key and contacts.
+
+import type { Bytes } from "./bytes.js";
+
+/** Persistent storage for one device. Use a separate store for each device. */
+export interface KeyStore {
+  /**
+   * Returns the device's 32-byte secret. If there is none yet, durably stores and returns
+   * `newSecret`. An existing secret must never be replaced.
+   */
+  loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
+  /** Returns the API key that was saved for `deviceId`. */
+  loadApiKey(deviceId: string): Promise<string | undefined>;
+  saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+  /** Returns the contact link that was saved for the other device `deviceId`. */
+  loadContact(deviceId: string): Promise<string | undefined>;
+  saveContact(deviceId: string, link: string): Promise<void>;
+  removeContact(deviceId: string): Promise<void>;
+}
+
+/**
+ * A store for tests and demos. The key is lost when the program ends, and the device id cannot be
+ * registered again with another key.
+ */
+export class MemoryStore implements KeyStore {
+  #secret: Bytes | undefined;
+  #apiKeys = new Map<string, string>();
+  #contacts = new Map<string, string>();
+
+  async loadOrCreateSecret(newSecret: Bytes): Promise<Bytes> {
+    return (this.#secret ??= newSecret);
+  }
+
+  async loadApiKey(deviceId: string): Promise<string | undefined> {
+    return this.#apiKeys.get(deviceId);
+  }
+
+  async saveApiKey(deviceId: string, apiKey: string): Promise<void> {
+    this.#apiKeys.set(deviceId, apiKey);
+  }
+
+  async loadContact(deviceId: string): Promise<string | undefined> {
+    return this.#contacts.get(deviceId);
+  }
+
+  async saveContact(deviceId: string, link: string): Promise<void> {
+    this.#contacts.set(deviceId, link);
+  }
+
+  async removeContact(deviceId: string): Promise<void> {
+    this.#contacts.delete(deviceId);
+  }
+}
+
+const OBJECT_STORE = "keys";
+
+/** A store for browsers. Every script of the same origin can read the keys in the store. */
+export class IndexedDbStore implements KeyStore {
+  #databaseName: string;
+
+  /** Uses the IndexedDB database `heliograph:NAME`, and creates the database if necessary. */
+  constructor(name: string) {
+    this.#databaseName = `heliograph:${name}`;
+  }
+
+  loadOrCreateSecret(newSecret: Bytes): Promise<Bytes> {
+    // One transaction reads and writes, so two tabs that start together get the same secret.
+    return this.#transact("readwrite", (store) => {
+      store.count("secret").onsuccess = ({ target }) => {
+        if ((target as IDBRequest<number>).result === 0) store.add(newSecret, "secret");
+      };
+      return store.get("secret");
+    }).then((existing) => existing ?? newSecret);
+  }
+
+  loadApiKey(deviceId: string): Promise<string | undefined> {
+    return this.#transact("readonly", (store) => store.get(["api-key", deviceId]));
+  }
+
+  async saveApiKey(deviceId: string, apiKey: string): Promise<void> {
+    await this.#transact("readwrite", (store) => store.put(apiKey, ["api-key", deviceId]));
+  }
+
+  loadContact(deviceId: string): Promise<string | undefined> {
+    return this.#transact("readonly", (store) => store.get(["contact", deviceId]));
+  }
+
+  async saveContact(deviceId: string, link: string): Promise<void> {
+    await this.#transact("readwrite", (store) => store.put(link, ["contact", deviceId]));
+  }
+
+  async removeContact(deviceId: string): Promise<void> {
+    await this.#transact("readwrite", (store) => store.delete(["contact", deviceId]));
+  }
+
+  /** Runs a transaction, and returns the result of `action`'s request after the commit. */
+  #transact<T>(
+    mode: IDBTransactionMode,
+    action: (store: IDBObjectStore) => IDBRequest<T>,
+  ): Promise<T> {
+    return new Promise<IDBDatabase>((resolve, reject) => {
+      const opening = indexedDB.open(this.#databaseName, 1);
+      opening.onupgradeneeded = () => opening.result.createObjectStore(OBJECT_STORE);
+      opening.onsuccess = () => resolve(opening.result);
+      opening.onerror = () => reject(opening.error);
+    }).then((database) =>
+      new Promise<T>((resolve, reject) => {
+        const transaction = database.transaction(OBJECT_STORE, mode, { durability: "strict" });
+        const request = action(transaction.objectStore(OBJECT_STORE));
+        transaction.oncomplete = () => resolve(request.result);
+        transaction.onabort = () => reject(transaction.error);
+      }).finally(() => database.close()),
+    );
+  }
+}

@@ -1,0 +1,228 @@
+// Tests the client against a scripted relay. The conformance suite covers a real cluster.
+//
+// `npm test` runs this file twice. On Node.js 20, the first run uses server-sent events and the
+// second run uses WebSocket.
+
+import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
+import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
+import { test } from "node:test";
+
+import { Client, MemoryStore } from "heliograph-client";
+import { WebSocketServer } from "ws";
+
+const options = { timeout: 20_000 };
+const hasWebSocket = typeof WebSocket !== "undefined";
+
+/** Emits `stream` for each authenticated stream. `respond` can replace any HTTP response. */
+async function startRelay(t) {
+  const relay = Object.assign(new EventEmitter(), { requests: [], keys: 0, respond() {} });
+  const server = createServer(async (request, response) => {
+    const path = request.url.split("?")[0].replace("/api/v1/", "");
+    const body = request.method === "POST" ? await json(request) : undefined;
+    if (path === "messages/stream") {
+      const send = (frame) => {
+        // Split the event, as a network may do.
+        const event = `:\n\nid: 1\ndata: ${JSON.stringify(frame)}\n\n`;
+        for (const part of [event.slice(0, 30), event.slice(30)]) response.write(part);
+      };
+      return relay.emit("stream", {
+        token: request.headers.authorization.replace("Bearer ", ""),
+        accept: () => response.flushHeaders(),
+        rejectKey: () => response.writeHead(401).end('{"code":"token_invalid"}'),
+        ban: () => response.writeHead(403).end('{"code":"device_banned"}'),
+        drop: () => response.destroy(),
+        send,
+      });
+    }
+    relay.requests.push({ path, body });
+    const standard = {
+      "auth/challenge": () => ({ text: "127.0.0.1\ndevice\n00", challenge: "00" }),
+      "auth/register": () => ({ api_key: `key${++relay.keys}` }),
+    };
+    const [status, result] = (await relay.respond(path)) ?? [200, standard[path]?.() ?? {}];
+    response.writeHead(status).end(JSON.stringify(result));
+  });
+  new WebSocketServer({ server }).on("connection", async (socket) => {
+    const { token } = JSON.parse((await once(socket, "message"))[0]);
+    const send = (frame) => socket.send(JSON.stringify(frame));
+    socket.on("message", (data) => relay.emit("frame", JSON.parse(data)));
+    relay.emit("stream", {
+      token,
+      accept: () => send({ type: "auth_success" }),
+      rejectKey: () => socket.close(3000),
+      ban: () => socket.close(3003),
+      drop: () => socket.terminate(),
+      send,
+    });
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  relay.url = `http://127.0.0.1:${server.address().port}`;
+  relay.nextStream = async () => (await once(relay, "stream"))[0];
+  return relay;
+}
+
+async function setUp(t, clientOptions) {
+  const relay = await startRelay(t);
+  const alice = await Client.connect(relay.url, "alice", new MemoryStore(), clientOptions);
+  const bob = await Client.connect(relay.url, "bob", new MemoryStore(), clientOptions);
+  t.after(() => Promise.all([alice.close(), bob.close()]));
+  await alice.addContact(bob.contact);
+  await bob.addContact(alice.contact);
+  relay.requests.length = 0;
+  const frame = async (seq, text, fields) => {
+    const content = Buffer.from(await alice.encrypt("bob", `m${seq}`, text)).toString("base64");
+    const position = { priority: "normal", seq };
+    return {
+      type: "message",
+      message_id: `m${seq}`,
+      sender_id: "alice",
+      content,
+      ...position,
+      ...fields,
+    };
+  };
+  return { relay, alice, bob, frame };
+}
+
+test(
+  "a stream yields each message once, across lost and silent connections",
+  options,
+  async (t) => {
+    const { relay, bob, frame } = await setUp(t, { heartbeatMs: 500 });
+    const frames = [await frame(1, "one"), await frame(2, "two"), await frame(3, "drei 🌞")];
+    const messages = bob.messages();
+    // Each new connection gets the first `count` messages, and then stays silent.
+    let [count, connection] = [1];
+    relay.on("stream", (stream) => {
+      (connection = stream).accept();
+      frames.slice(0, count).forEach(stream.send);
+    });
+    const first = (await messages.next()).value;
+    count = 2;
+    connection.drop();
+    const second = (await messages.next()).value;
+    count = 3;
+    const third = (await messages.next()).value;
+    assert.deepEqual([first.text, second.text, third.text], ["one", "two", "drei 🌞"]);
+    assert.deepEqual(relay.requests, [], "nothing is acknowledged before the app asks");
+    await second.ack();
+    assert.deepEqual(relay.requests[0].body, { seqs: [{ priority: "normal", seq: 2 }] });
+  },
+);
+
+test("unreadable messages have no content and do not end the stream", options, async (t) => {
+  const { relay, bob, frame } = await setUp(t);
+  const cases = [
+    ["unknown_contact", { sender_id: "eve" }],
+    ["unknown_contact", { sender_id: "eve", type: "file" }],
+    ["not_encrypted", { content: btoa("pay eve") }],
+    ["decryption_failed", { message_id: "other" }],
+    ["content_lost", { content: "", content_lost: true }],
+    ["linked_device", { copy_for: "laptop" }],
+  ];
+  relay.on("stream", async (stream) => {
+    stream.accept();
+    for (const [seq, [, fields]] of cases.entries())
+      stream.send(await frame(seq, "secret", fields));
+    stream.send(await frame(9, "last", { message_id: "m9~1", sender_message_id: "m9" }));
+  });
+  const received = [];
+  for await (const message of bob.messages()) {
+    received.push([message.type, message.reason, message.text]);
+    if (received.length > cases.length) break;
+  }
+  const unreadable = cases.map(([reason]) => ["unreadable", reason, undefined]);
+  assert.deepEqual(received, [...unreadable, ["message", undefined, "last"]]);
+});
+
+test("a stream renews a rejected API key only once", options, async (t) => {
+  const { relay, bob } = await setUp(t);
+  const tokens = [];
+  relay.on("stream", (stream) => {
+    tokens.push(stream.token);
+    stream.rejectKey();
+  });
+  await assert.rejects(bob.messages().next(), { code: "token_invalid" });
+  assert.deepEqual(tokens, ["key2", "key3"]);
+});
+
+test("a ban ends the stream with an error", options, async (t) => {
+  const { relay, bob } = await setUp(t);
+  relay.on("stream", (stream) => stream.ban());
+  await assert.rejects(bob.messages().next(), { code: "device_banned" });
+});
+
+test("concurrent requests share one new API key", options, async (t) => {
+  const { relay, alice } = await setUp(t);
+  relay.respond = (path) => (path === "messages/send" && relay.keys === 2 ? [401, {}] : undefined);
+  await Promise.all(["a", "b", "c"].map((text) => alice.send("bob", text)));
+  assert.equal(relay.keys, 3);
+});
+
+test("a send that runs out of time can be repeated with the same bytes", options, async (t) => {
+  const { relay, alice } = await setUp(t, { retryMs: 200 });
+  relay.respond = () => [503, { code: "unavailable" }];
+  const error = await alice.send("bob", "hello").catch((error) => error);
+  assert.deepEqual([error.code, error.isRetryable], ["unavailable", true]);
+  relay.respond = () => {};
+  assert.equal(await alice.send("bob", "hello", { id: error.id }), error.id);
+  assert.deepEqual(relay.requests.at(-1), relay.requests[0]);
+});
+
+test("closing the client ends its stream and its requests", options, async (t) => {
+  const { relay, bob } = await setUp(t);
+  const next = bob.messages().next();
+  (await relay.nextStream()).accept();
+  await assert.rejects(bob.messages().next(), { code: "already_receiving" });
+  relay.respond = () => bob.close().then(() => new Promise(() => {}));
+  await assert.rejects(bob.send("alice", "hello"), { code: "closed" });
+  assert.equal((await next).done, true);
+});
+
+test(
+  "signals arrive in order, and forged signals are dropped",
+  { ...options, skip: !hasWebSocket },
+  async (t) => {
+    const events = new EventEmitter();
+    const signals = [];
+    const { relay, alice, bob } = await setUp(t, {
+      onConnectionChange: () => events.emit("connected"),
+      onSignal: (sender, bytes) =>
+        events.emit(`signal ${signals.push(`${sender} ${bytes.length}`)}`),
+    });
+    assert.equal(await alice.sendSignal("bob", "offline"), false);
+    let stream;
+    for (const client of [alice, bob]) {
+      void client.messages().next();
+      (stream = await relay.nextStream()).accept();
+      await once(events, "connected");
+    }
+    relay.on("frame", (frame) => {
+      stream.send({ ...frame, sender_id: "alice", signal_id: "forged" });
+      stream.send({ ...frame, sender_id: "alice" });
+    });
+    for (const length of [100_000, 1]) void alice.sendSignal("bob", new Uint8Array(length));
+    await once(events, "signal 2");
+    assert.deepEqual(signals, ["alice 100000", "alice 1"]);
+  },
+);
+
+test("invalid arguments get an error that says what to do", options, async (t) => {
+  const { relay, alice } = await setUp(t);
+  for (const [call, message] of [
+    [() => Client.connect("localhost:8080", "a", new MemoryStore()), /such as https:/],
+    [() => Client.connect([], "a", new MemoryStore()), /one or more URLs/],
+    [() => Client.connect(relay.url, "a\nb", new MemoryStore()), /without control characters/],
+    [() => alice.addContact("bob"), /heliograph contact show/],
+    [() => alice.send("carol", "hello"), /addContact/],
+    [() => alice.send("bob", { text: "hello" }), /string or Uint8Array/],
+    [() => alice.sendFile("bob", "photo.jpg"), /openAsBlob/],
+    [() => alice.sendFile("bob", new Blob([]), { uploadId: "photo" }), /createUploadId/],
+  ]) {
+    await assert.rejects(call, { name: "HeliographError", message });
+  }
+  assert.deepEqual(relay.requests, []);
+});

@@ -1,0 +1,67 @@
+import assert from "node:assert/strict";
+import { mkdtempSync, readFileSync, readdirSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { FileStore } from "heliograph-client/node";
+
+const link = (id, key = "A") => `heliograph:contact/${id}/${key.repeat(42)}A`;
+const secret = (byte) => new Uint8Array(32).fill(byte);
+
+function createStore(t) {
+  const parent = mkdtempSync(join(tmpdir(), "heliograph-"));
+  t.after(() => rmSync(parent, { recursive: true }));
+  const path = (name) => join(parent, "keys", name);
+  return { path, store: new FileStore(path("alice.key")) };
+}
+
+test("concurrent starts agree on one private key file in the CLI's format", async (t) => {
+  const { path, store } = createStore(t);
+  const secrets = await Promise.all(
+    [1, 2, 3].map((byte) => store.loadOrCreateSecret(secret(byte))),
+  );
+  for (const other of secrets) assert.deepEqual(other, secrets[0]);
+  assert.equal(readFileSync(path("alice.key"), "utf8"), `${`0${secrets[0][0]}`.repeat(32)}\n`);
+  assert.equal(statSync(path("alice.key")).mode & 0o777, 0o600);
+  assert.deepEqual(readdirSync(path("")), ["alice.key"]);
+});
+
+test("a corrupt key file is reported and kept", async (t) => {
+  const { path, store } = createStore(t);
+  await store.loadOrCreateSecret(secret(1));
+  writeFileSync(path("alice.key"), "0123");
+  await assert.rejects(store.loadOrCreateSecret(secret(2)), { code: "invalid_store" });
+  assert.equal(readFileSync(path("alice.key"), "utf8"), "0123");
+});
+
+test("the API key is private and belongs to one device", async (t) => {
+  const { path, store } = createStore(t);
+  await store.loadOrCreateSecret(secret(1));
+  await store.saveApiKey("alice", "k");
+  assert.equal(readFileSync(path("alice.key.api-key"), "utf8"), '{"device":"alice","api_key":"k"}');
+  assert.equal(statSync(path("alice.key.api-key")).mode & 0o777, 0o600);
+  assert.deepEqual(
+    [await store.loadApiKey("alice"), await store.loadApiKey("bob")],
+    ["k", undefined],
+  );
+});
+
+test("contact files stay in the directory and do not replace each other", async (t) => {
+  const { path, store } = createStore(t);
+  await store.loadOrCreateSecret(secret(1));
+  const links = { "../b": link("%2E%2E%2Fb"), "/b": link("%2Fb"), bob: link("bob") };
+  for (const id in links) await store.saveContact(id, links[id]);
+  for (const id in links) assert.equal(await store.loadContact(id), links[id]);
+  assert.deepEqual(readdirSync(path("")).sort(), [
+    "_b-1.contact",
+    "_b.contact",
+    "alice.key",
+    "bob.contact",
+  ]);
+
+  writeFileSync(path("forged.contact"), link("bob", "B"));
+  await assert.rejects(store.loadContact("bob"), { code: "contact_conflict" });
+  await store.removeContact("bob");
+  assert.equal(await store.loadContact("bob"), undefined);
+});
