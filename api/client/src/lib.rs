@@ -50,6 +50,8 @@ mod recovery_codes;
 mod rest;
 mod retry;
 mod types;
+#[cfg(test)]
+mod vector_tests;
 mod websocket;
 
 pub use admin::{AdminClient, NodeChange, mosaic::MosaicSelector};
