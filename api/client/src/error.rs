@@ -151,13 +151,26 @@ impl ClientError {
             Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
             Self::Rejected(rejection) => rejection.is_retryable(),
             // After these WebSocket close codes, a new connection can succeed.
-            // `docs/reference/mosa-http.md` describes the codes.
+            // `docs/reference/websocket.md` describes the codes.
             Self::Closed(code) => matches!(code, 1006 | 1011 | 1012 | 1013 | 4408),
             Self::InvalidResponse
             | Self::InvalidRoots
             | Self::MissingApiKey
             | Self::GatewayMismatch(_)
             | Self::Endpoint(_) => false,
+        }
+    }
+
+    /// Returns `true` if the server rejected the API key, because the key was revoked or belongs to
+    /// another cluster. The device can register again to get a new API key.
+    pub fn is_unauthenticated(&self) -> bool {
+        match self {
+            // A 401 response with the server's time rejects the request's timestamp, not the key.
+            Self::Rejected(rejection) if rejection.status == 401 => rejection.server_time.is_none(),
+            // An `auth_error` frame has no HTTP status.
+            Self::Rejected(rejection) => rejection.code == "token_invalid",
+            Self::Closed(code) => matches!(code, 3000 | 4401),
+            _ => false,
         }
     }
 

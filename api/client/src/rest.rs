@@ -65,6 +65,9 @@ pub struct ClientConfig {
     /// The timeout of each request. If a request asks the server to wait for new messages (a long
     /// poll), that waiting time is added to the timeout.
     pub timeout: Duration,
+    /// The time without any incoming data after which the client sends a WebSocket Ping. If nothing
+    /// arrives for the same time again, the client closes the connection.
+    pub heartbeat_interval: Duration,
     /// Trusted CA certificates in PEM format, used to verify the gateway's certificate.
     pub roots_pem: Vec<u8>,
     /// The host name of the gateway's public URL. Set this when connecting to another address, such
@@ -85,8 +88,10 @@ impl Default for ClientConfig {
         // The request timeout is longer than the gateway's own default timeout of 10 s. For a slow
         // request, the client therefore receives the gateway's error before it times out itself.
         let timeout = Duration::from_secs(15);
+        // The gateway sends a Ping at least every 45 s, so a healthy connection needs no more Pings.
+        let heartbeat_interval = Duration::from_secs(50);
         let clock = Env::system().clock;
-        Self { timeout, roots_pem: Vec::new(), gateway_name: None, clock }
+        Self { timeout, heartbeat_interval, roots_pem: Vec::new(), gateway_name: None, clock }
     }
 }
 
@@ -95,6 +100,7 @@ impl Default for ClientConfig {
 pub struct Client {
     pub(crate) endpoint: Endpoint,
     pub(crate) timeout: Duration,
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) key: Option<ApiKey>,
     http: HttpClient,
     /// Opens WebSockets. It has no connection pool, so that a load balancer can choose another node
@@ -131,6 +137,7 @@ impl Client {
             endpoint,
             upgrade_http,
             timeout: config.timeout,
+            heartbeat_interval: config.heartbeat_interval,
             key: None,
             http,
             gateway_name: config.gateway_name.clone(),

@@ -101,6 +101,8 @@ struct PingState {
     /// Ping also answers all earlier Pings.
     latest: Mutex<Option<Vec<u8>>>,
     received: Notify,
+    /// Notified when the connection has been silent, so that the write loop sends a Ping.
+    heartbeat_due: Notify,
     /// Canceled when the WebSocket's read loop stops. The write loop then sends a Close frame.
     reader_done: CancellationToken,
 }
@@ -108,6 +110,7 @@ struct PingState {
 /// Reads and writes the frames of one WebSocket connection until the connection closes.
 pub(crate) async fn run(
     connection: Connection,
+    heartbeat_interval: Duration,
     shared: &Shared,
     commands: &mut mpsc::Receiver<Vec<u8>>,
     events: &mpsc::Sender<ClientEvent>,
@@ -116,6 +119,7 @@ pub(crate) async fn run(
     let pings = PingState::default();
     let mut reader = Reader {
         reader,
+        heartbeat_interval,
         decoder: Decoder::new(EndpointRole::Client, MAX_FRAME_BYTES),
         shared,
         pings: &pings,
@@ -146,7 +150,13 @@ async fn write_loop(
         write_masked_frame(&mut out, Opcode::Text, &frame, mask);
     }
     let closed_by_app = loop {
-        if writer.write_all(&out).await.is_err() || writer.flush().await.is_err() {
+        let is_written = tokio::select! {
+            // Finish the write if possible. On a dead connection, a write can block forever.
+            biased;
+            result = async { writer.write_all(&out).await?; writer.flush().await } => result.is_ok(),
+            () = pings.reader_done.cancelled() => false,
+        };
+        if !is_written {
             // The write failed, so the connection is closed. Return without an error, because the
             // read loop reports the reason.
             return false;
@@ -163,6 +173,9 @@ async fn write_loop(
                 if let Some(payload) = ping {
                     write_masked_frame(&mut out, Opcode::Pong, &payload, mask);
                 }
+            }
+            () = pings.heartbeat_due.notified() => {
+                write_masked_frame(&mut out, Opcode::Ping, &[], mask);
             }
             command = commands.recv() => match command {
                 Some(frame) => write_masked_frame(&mut out, Opcode::Text, &frame, mask),
@@ -181,6 +194,7 @@ async fn write_loop(
 
 struct Reader<'a> {
     reader: ReadHalf<Stream>,
+    heartbeat_interval: Duration,
     decoder: Decoder,
     shared: &'a Shared,
     pings: &'a PingState,
@@ -222,14 +236,24 @@ impl Reader<'_> {
             if let Some(code) = closed {
                 break code;
             }
-            match self.reader.read(&mut buffer).await {
-                Ok(0) | Err(_) => break None,
-                Ok(read) => bytes = read,
+            match self.read(&mut buffer).await {
+                Some(0) | None => break None,
+                Some(read) => bytes = read,
             }
         };
         self.pings.reader_done.cancel();
         self.auth.auth_responder = None;
         code
+    }
+
+    /// Reads from the socket. Returns `None` if the connection failed, or if it stays silent after a
+    /// Ping.
+    async fn read(&mut self, buffer: &mut [u8]) -> Option<usize> {
+        if let Ok(result) = timeout(self.heartbeat_interval, self.reader.read(buffer)).await {
+            return result.ok();
+        }
+        self.pings.heartbeat_due.notify_one();
+        timeout(self.heartbeat_interval, self.reader.read(buffer)).await.ok()?.ok()
     }
 
     /// Decodes the WebSocket frames in `input` into client events. The second return value is

@@ -52,8 +52,10 @@ impl Reconnector {
         let mut retry: Option<RetryState> = None;
         let code = loop {
             let auth_method = connection.auth_method;
+            let Self { client, shared, commands, events, .. } = &mut self;
             let outcome =
-                connection::run(connection, &self.shared, &mut self.commands, &self.events).await;
+                connection::run(connection, client.heartbeat_interval, shared, commands, events)
+                    .await;
             let ConnectionOutcome { code, hint, was_authenticated, closed_by_app } = outcome;
             if closed_by_app || self.events.is_closed() {
                 break code;

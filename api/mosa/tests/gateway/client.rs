@@ -254,6 +254,7 @@ async fn websocket_requires_valid_api_key() {
     let server = TestServer::start();
     let invalid_client = client(&server).with_key(ApiKey::from_text("nobody"));
     let rejected = with_timeout(invalid_client.connect(AckMode::Pong)).await.unwrap_err();
+    assert!(rejected.is_unauthenticated(), "the caller should know that it must register again");
     assert_eq!(error_code(rejected), "token_invalid");
     let keyless = with_timeout(client(&server).connect(AckMode::Pong)).await;
     assert!(matches!(keyless, Err(ClientError::MissingApiKey)));

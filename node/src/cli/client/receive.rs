@@ -11,10 +11,7 @@ use heliograph_client::{
 use heliograph_cluster_api::model::Priority;
 
 use super::{
-    args::ReceiveArgs,
-    contact_store::ContactStore,
-    output, remote_error,
-    session::{DeviceSession, is_unauthenticated},
+    args::ReceiveArgs, contact_store::ContactStore, output, remote_error, session::DeviceSession,
 };
 use crate::{
     cli::{console, runtime::block_on},
@@ -131,7 +128,7 @@ async fn try_each_endpoint<T>(
     let mut last_error = ClientError::MissingApiKey;
     for index in 0..session.clients.len() {
         let mut result = request(&session.clients[index]).await;
-        if result.as_ref().is_err_and(is_unauthenticated) {
+        if result.as_ref().is_err_and(ClientError::is_unauthenticated) {
             session.register().await.map_err(ReceiveError::Local)?;
             result = request(&session.clients[index]).await;
         }
@@ -204,7 +201,7 @@ async fn print_events(
                 let error = code.map_or(ClientError::ConnectionLost, ClientError::Closed);
                 // If the API key was revoked, the next connection attempt registers the device
                 // again.
-                if error.is_retryable() || is_unauthenticated(&error) {
+                if error.is_retryable() || error.is_unauthenticated() {
                     return Ok(error);
                 }
                 return Err(error.into());

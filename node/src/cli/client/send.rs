@@ -10,11 +10,7 @@ use heliograph_client::{ClientError, OutgoingMessage, SendReceipt, send_until_ac
 use heliograph_cluster_api::model::{DeviceId, MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
-use super::{
-    args::SendArgs,
-    output, remote_error,
-    session::{DeviceSession, is_unauthenticated},
-};
+use super::{args::SendArgs, output, remote_error, session::DeviceSession};
 use crate::{
     cli::runtime::block_on,
     exit::{ExitError, ExitReason, OrExit as _},
@@ -45,7 +41,7 @@ pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
         }
         let deadline = Instant::now() + args.timeout;
         let receipt = match send_until_accepted(&session.clients, &message, deadline).await {
-            Err(error) if is_unauthenticated(&error) => {
+            Err(error) if error.is_unauthenticated() => {
                 session.register().await?;
                 send_until_accepted(&session.clients, &message, deadline).await
             }

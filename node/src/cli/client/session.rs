@@ -28,9 +28,6 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// The HTTP status returned for an unknown or revoked API key.
-const UNAUTHENTICATED: u16 = 401;
-
 /// The contents of the `.api-key` file that is stored next to the device key.
 #[derive(Serialize, Deserialize)]
 struct ApiKeyFile {
@@ -167,25 +164,13 @@ pub(super) async fn call_with_retry<T>(
     let deadline = Instant::now() + timeout;
     let result =
         match retry_with_failover(&session.clients, deadline, |client| request(client)).await {
-            Err(error) if is_unauthenticated(&error) => {
+            Err(error) if error.is_unauthenticated() => {
                 session.register().await?;
                 retry_with_failover(&session.clients, deadline, |client| request(client)).await
             }
             result => result,
         };
     result.map_err(|error| remote_error(&session.clients, error))
-}
-
-/// Returns `true` if the server rejected the API key, because the key was revoked or belongs to
-/// another cluster.
-pub(super) fn is_unauthenticated(error: &ClientError) -> bool {
-    match error {
-        ClientError::Rejected(rejection) => {
-            rejection.status == UNAUTHENTICATED && rejection.server_time.is_none()
-        }
-        ClientError::Closed(code) => [3000, 4401].contains(code),
-        _ => false,
-    }
 }
 
 fn api_key_path_for(key_file: &Path) -> PathBuf {
