@@ -30,6 +30,7 @@ mod socket;
 mod socket_close;
 mod sse;
 mod support;
+mod websocket_reference;
 
 /// The MOSA HTTP reference documents every error code that a client can receive.
 #[test]

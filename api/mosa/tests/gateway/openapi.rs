@@ -1,6 +1,6 @@
 //! Checks the OpenAPI document against the reference documentation and against real responses.
 
-use heliograph_mosa_wire::{frames::ControlFrame, messages::Message};
+use heliograph_mosa_wire::messages::Message;
 use serde_json::{Map, Value, json};
 
 use super::support::{
@@ -208,25 +208,4 @@ async fn openapi_and_reference_list_same_endpoints() {
         }
     }
     assert_eq!(described, documented.len(), "{documented:?}");
-}
-
-#[test]
-fn reference_documents_every_frame_and_close_code() {
-    let reference = include_str!("../../../../docs/reference/mosa-http.md");
-    let assert_documented = |needle: &str| {
-        let mut table_rows =
-            reference.lines().filter(|line| line.starts_with("| ") && line.contains(needle));
-        assert!(table_rows.any(|row| row.split(" | ").count() == 3), "{needle}");
-    };
-    // The error for an unknown frame type lists all known types in backticks.
-    let error = serde_json::from_str::<ControlFrame>(r#"{"type":"?"}"#).err().unwrap().to_string();
-    let frames = error.split('`').skip(3).step_by(2);
-    let frames: Vec<&str> = frames.chain(["auth_error", "detached", "error", "message"]).collect();
-    assert!(frames.len() > 9, "{frames:?}");
-    frames.iter().for_each(|frame| assert_documented(&format!("{{\"type\":\"{frame}\"")));
-    let codes = include_str!("../../../websocket/src/codec/close_code.rs").split(" => ");
-    let codes = codes.filter_map(|rest| rest.split_once(',')?.0.parse().ok());
-    let codes: Vec<u16> = codes.collect();
-    assert!(codes.len() > 9, "{codes:?}");
-    codes.iter().for_each(|code| assert_documented(&format!("| {code} |")));
 }
