@@ -1,0 +1,16 @@
+/// A client for the Heliograph relay, for end-to-end encrypted messages and files.
+///
+/// Start with [Client.connect]. The app supplies the cryptography as a [CryptoProvider].
+library;
+
+import 'src/client.dart';
+import 'src/crypto_provider.dart';
+
+export 'src/client.dart' show Client;
+export 'src/contact.dart' show Contact;
+export 'src/crypto_provider.dart' show CryptoProvider;
+export 'src/exception.dart' show HeliographException;
+export 'src/incoming.dart'
+    show Incoming, IncomingFile, Message, Priority, Receipt, Unreadable, UnreadableReason;
+export 'src/store.dart' show DirectoryStore, MemoryStore, Store;
+export 'src/transfer.dart' show DownloadedFile, ProgressCallback;

@@ -1,0 +1,223 @@
+import 'dart:convert';
+import 'dart:io';
+import 'dart:typed_data';
+
+import 'bytes.dart';
+import 'contact.dart';
+import 'crypto_provider.dart';
+import 'exception.dart';
+import 'identity.dart';
+import 'incoming.dart';
+import 'nodes.dart';
+import 'receiver.dart';
+import 'session.dart';
+import 'store.dart';
+import 'transfer.dart';
+
+const _secretName = 'device.key';
+
+/// One device's connection to a Heliograph relay.
+///
+/// The client retries temporary failures on the next node. A method that still fails throws a
+/// [HeliographException].
+final class Client {
+  Client._(this._session, this._store, this._heartbeat);
+
+  /// Loads the secret of [deviceId] from [store], or creates the secret and registers the device.
+  ///
+  /// [urls] lists one or more nodes of the same cluster. If the device is already registered, this
+  /// method does not use the network, so an app can start offline.
+  ///
+  /// - [requestTimeout] limits one attempt of a request, and [retryFor] limits all its attempts.
+  ///   Each chunk of a file gets 4 times as long.
+  /// - After [heartbeat] of silence, [messages] probes the connection. It reconnects if the silence
+  ///   lasts twice as long.
+  /// - [relayName] is the host of the relay's public URL. Set it if [urls] have other hosts.
+  /// - [securityContext] holds the trusted certificate authorities, if they are not the system's.
+  static Future<Client> connect(
+    Iterable<String> urls,
+    String deviceId, {
+    required Store store,
+    required CryptoProvider crypto,
+    Duration requestTimeout = const Duration(seconds: 15),
+    Duration retryFor = const Duration(seconds: 60),
+    Duration heartbeat = const Duration(seconds: 30),
+    String? relayName,
+    SecurityContext? securityContext,
+  }) async {
+    checkId(deviceId, 'deviceId');
+    if ([requestTimeout, retryFor, heartbeat].any((duration) => duration <= Duration.zero)) {
+      throw ArgumentError('requestTimeout, retryFor and heartbeat must be positive');
+    }
+    final nodes = Nodes(urls, securityContext, requestTimeout, retryFor);
+    final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store));
+    final session = Session(nodes, identity, store, relayName);
+    try {
+      await session.start();
+    } catch (_) {
+      nodes.lifetime.end();
+      rethrow;
+    }
+    return Client._(session, store, heartbeat);
+  }
+
+  /// Returns a new id for [sendFile]. Save the id to resume the upload after a restart of the app.
+  static String newUploadId() => generateUploadId();
+
+  final Session _session;
+  final Store _store;
+  final Duration _heartbeat;
+
+  /// This device's contact link. Give it to other users over a channel that they trust.
+  String get contact => _session.identity.contact.link;
+
+  /// Saves another device's contact [link], so that the two devices can exchange messages.
+  ///
+  /// Fails with `contact_conflict` if the device is already saved with a different key.
+  Future<Contact> addContact(String link) async {
+    final contact = Contact.parse(link);
+    final saved = await _store.putIfAbsent(await _contactName(contact.deviceId), '$contact\n');
+    if (Contact.parse(saved) != contact) {
+      throw const HeliographException(
+        'contact_conflict',
+        'The contact is already saved with a different key. If its owner confirms the new key, '
+            'call removeContact and add the contact again.',
+      );
+    }
+    return contact;
+  }
+
+  /// Returns the saved contact for [deviceId], or `null` if there is none.
+  Future<Contact?> findContact(String deviceId) async {
+    final link = await _store.read(await _contactName(deviceId));
+    return link == null ? null : Contact.parse(link);
+  }
+
+  /// Deletes the saved contact for [deviceId].
+  Future<void> removeContact(String deviceId) async => _store.delete(await _contactName(deviceId));
+
+  /// Encrypts and sends [text] as UTF-8. See [sendBytes] for the details.
+  Future<String> send(
+    String to,
+    String text, {
+    String? id,
+    Priority priority = Priority.normal,
+    Duration? ttl,
+    bool receipt = false,
+  }) => sendBytes(to, utf8.encode(text), id: id, priority: priority, ttl: ttl, receipt: receipt);
+
+  /// Encrypts [bytes] for the contact [to], and returns the message id once the message is on disk
+  /// on a majority of the relay's replicas.
+  ///
+  /// A message that failed with a temporary error may still have been accepted. Send the same
+  /// content with [HeliographException.id] as [id], and the relay stores it only once. The relay
+  /// remembers an id for 1 hour by default.
+  ///
+  /// The message expires after [ttl]. With [receipt], this device later gets a [Receipt]. Messages
+  /// of one [priority] keep their order if the app awaits each call before the next.
+  Future<String> sendBytes(
+    String to,
+    List<int> bytes, {
+    String? id,
+    Priority priority = Priority.normal,
+    Duration? ttl,
+    bool receipt = false,
+  }) async {
+    final messageId = id ?? toHex(randomBytes(16));
+    checkId(messageId, 'id');
+    // The caller may change its list while this call is waiting.
+    final plaintext = Uint8List.fromList(bytes);
+    return withIdOnError(messageId, () async {
+      final envelope = await _session.identity.encrypt(await _require(to), messageId, plaintext);
+      await _session.request(
+        '/api/v1/messages/send',
+        (response) => field<String>(response, 'message_id'),
+        json: {
+          'recipient_id': to,
+          'message_id': messageId,
+          'content': base64.encode(envelope),
+          'priority': priority.name,
+          'ttl_seconds': ?ttl?.inSeconds,
+          'receipt': receipt,
+        },
+      );
+      return messageId;
+    });
+  }
+
+  /// Returns a stream of the items that wait in this device's mailbox, followed by new items.
+  ///
+  /// The stream reconnects after every network or node failure, and delivers each item only once.
+  /// It acknowledges nothing by itself, so call [Incoming.ack]. While the stream is paused, as it
+  /// is in the body of an `await for` loop, further items wait on the relay.
+  ///
+  /// The stream ends when the client closes. It ends with an error if reconnecting cannot help, for
+  /// example because the operator has banned the device.
+  Stream<Incoming> messages() => Receiver(_session, _heartbeat, findContact).stream;
+
+  /// Encrypts and uploads [file] for the contact [to], and returns the relay's id for the file.
+  ///
+  /// The recipient sees [name], which defaults to the last component of the file's path. To resume
+  /// an upload, repeat the call with the same [uploadId] from [newUploadId]. If the file has changed
+  /// since the first call, the relay rejects the upload with `message_conflict`.
+  Future<String> sendFile(
+    String to,
+    File file, {
+    String? name,
+    String? uploadId,
+    ProgressCallback? onProgress,
+  }) {
+    final id = uploadId ?? newUploadId();
+    return withIdOnError(
+      id,
+      () async => upload(
+        _session,
+        await _require(to),
+        file,
+        name: name ?? file.uri.pathSegments.last,
+        uploadId: id,
+        onProgress: onProgress,
+      ),
+    );
+  }
+
+  /// Downloads and decrypts [file]. Creates or replaces [target] only after the whole file has been
+  /// authenticated.
+  ///
+  /// To resume a download, repeat the call with the same [target]. Until the download completes,
+  /// the encrypted bytes are in a `.part` file next to [target]. Call [Incoming.ack] afterward.
+  Future<DownloadedFile> downloadFile(
+    IncomingFile file,
+    File target, {
+    ProgressCallback? onProgress,
+  }) async => download(_session, await _require(file.sender), file, target, onProgress);
+
+  /// Ends all streams of messages, and fails unfinished requests with the code `closed`.
+  Future<void> close() async => _session.nodes.lifetime.end();
+
+  Future<Contact> _require(String deviceId) async =>
+      await findContact(deviceId) ??
+      (throw const HeliographException(
+        'unknown_contact',
+        'The other device is not a contact. Pass its contact link to addContact first.',
+      ));
+
+  /// A device id can be too long for a file name, and some file systems ignore case.
+  Future<String> _contactName(String deviceId) async {
+    final digest = await _session.identity.digest('contact', [utf8.encode(deviceId)]);
+    return '${toHex(digest.sublist(0, 16))}.contact';
+  }
+
+  static Future<Uint8List> _loadSecret(Store store) async {
+    final saved =
+        await store.read(_secretName) ??
+        await store.putIfAbsent(_secretName, '${toHex(randomBytes(32))}\n');
+    if (!RegExp(r'^[0-9a-fA-F]{64}$').hasMatch(saved.trim())) {
+      throw const HeliographException(
+        'invalid_secret',
+        '$_secretName in the store must contain 64 hexadecimal digits. Restore it from a backup.',
+      );
+    }
+    return fromHex(saved.trim());
+  }
+}

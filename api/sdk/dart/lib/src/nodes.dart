@@ -1,0 +1,223 @@
+/// HTTP requests with retries and failover between the nodes of a cluster.
+library;
+
+import 'dart:async';
+import 'dart:collection';
+import 'dart:convert';
+import 'dart:io';
+import 'dart:typed_data';
+
+import 'exception.dart';
+import 'lifetime.dart';
+
+/// The largest valid response is a file chunk of 512 KiB. The rest is room for a proxy's pages.
+const _maxResponseBytes = 4 * 1024 * 1024;
+
+/// Each request needs its own connection, and a node allows 200 connections per client address.
+const _maxConcurrentRequests = 32;
+
+/// A successful HTTP response.
+typedef Response = ({int status, Uint8List body});
+
+/// Thrown for status 401 if registering the device again can help.
+final class KeyRejected implements Exception {
+  /// Wraps the relay's [error].
+  const KeyRejected(this.error);
+
+  /// The error to report if the device does not register again.
+  final HeliographException error;
+}
+
+/// One node of the cluster.
+final class Node {
+  Node._(this.url, this._securityContext);
+
+  /// The node's base URL.
+  final Uri url;
+
+  final SecurityContext? _securityContext;
+  HttpClient? _pool;
+
+  /// Creates an HTTP client that trusts the app's certificate authorities.
+  HttpClient newHttpClient() => HttpClient(context: _securityContext);
+
+  /// Returns the URL of [path], which may include a query.
+  Uri resolve(String path) => Uri.parse('${url.toString().replaceFirst(RegExp(r'/+$'), '')}$path');
+
+  /// Sends one request: a POST if there is a [json] body, and otherwise a GET.
+  Future<Response> request(String path, {Object? json, Map<String, String>? headers}) async {
+    final pool = _pool ??= newHttpClient();
+    final request = await pool.openUrl(json == null ? 'GET' : 'POST', resolve(path));
+    // A redirect could send the API key to another host.
+    request.followRedirects = false;
+    request.headers.set('x-mosa-timestamp', DateTime.now().millisecondsSinceEpoch ~/ 1000);
+    headers?.forEach(request.headers.set);
+    if (json != null) {
+      final body = JsonUtf8Encoder().convert(json);
+      request
+        ..headers.contentType = ContentType.json
+        ..contentLength = body.length
+        ..add(body);
+    }
+    final response = await request.close();
+    final body = BytesBuilder(copy: false);
+    await for (final part in response) {
+      body.add(part);
+      if (body.length > _maxResponseBytes) throw const FormatException('response too large');
+    }
+    if (response.statusCode >= 300) throw _rejection(response, body.takeBytes());
+    return (status: response.statusCode, body: body.takeBytes());
+  }
+
+  /// Describes a connection error, a timeout or an invalid response of this node.
+  HeliographException unreachable(Object cause) {
+    // Other exceptions can contain the URL's path or the response, which may hold secrets.
+    final reason = switch (cause) {
+      TimeoutException() => 'no response in time',
+      SocketException(:final osError, :final message) => osError?.message ?? message,
+      TlsException(:final osError, :final message) => (osError?.message ?? message).trim(),
+      FormatException() => 'invalid response',
+      _ => 'connection lost',
+    };
+    return HeliographException(
+      'unreachable',
+      'Cannot reach the relay at ${url.origin}: $reason. Check the URL and the network.',
+    );
+  }
+
+  void _disconnect() {
+    _pool?.close(force: true);
+    _pool = null;
+  }
+}
+
+/// The nodes that the app configured. All requests use the same node until it fails.
+final class Nodes {
+  /// Parses [urls], or throws an [ArgumentError].
+  Nodes(Iterable<String> urls, SecurityContext? context, this.requestTimeout, this._retryFor)
+    : _nodes = [for (final url in urls) Node._(_parseUrl(url), context)] {
+    if (_nodes.isEmpty) throw ArgumentError('Must contain at least one URL', 'urls');
+    for (final node in _nodes) {
+      lifetime.onEnd(node._disconnect);
+    }
+  }
+
+  /// Ends when the client closes.
+  final lifetime = Lifetime();
+
+  /// Maximum duration of one attempt.
+  final Duration requestTimeout;
+
+  final Duration _retryFor;
+  final List<Node> _nodes;
+  final _waiting = Queue<Completer<void>>();
+  var _running = 0;
+  var _index = 0;
+
+  /// The node for the next request.
+  Node get current => _nodes[_index];
+
+  /// Moves on to the next node, unless another failed request has already left [failed].
+  void leave(Node failed) {
+    if (failed == current) _index = (_index + 1) % _nodes.length;
+  }
+
+  /// Calls [attempt] with one node after another, until it succeeds or fails permanently.
+  ///
+  /// The deadline counts from the start of [clock]. [timeScale] multiplies it and the timeout.
+  Future<T> retry<T>(Future<T> Function(Node) attempt, Stopwatch clock, {int timeScale = 1}) async {
+    Duration remaining() => _retryFor * timeScale - clock.elapsed;
+    final backoff = Backoff(const Duration(milliseconds: 25), const Duration(seconds: 1));
+    HeliographException? lastError;
+    for (var attempts = 1; ; attempts++) {
+      await _acquire();
+      final node = current;
+      final timeout = requestTimeout * timeScale;
+      final isLast = remaining() < timeout;
+      try {
+        lifetime.check();
+        if (remaining() <= Duration.zero) throw TimeoutException(null);
+        return await lifetime.wait(attempt(node), isLast ? remaining() : timeout);
+      } on HeliographException catch (error) {
+        if (!error.isTemporary) rethrow;
+        lastError = error;
+      } on TimeoutException catch (error) {
+        // An attempt that the deadline cut short says nothing about the node.
+        if (isLast && lastError != null) throw lastError;
+        // This also fails the other requests to the node, so that they move on without waiting.
+        node._disconnect();
+        lastError = node.unreachable(error);
+      } on IOException catch (error) {
+        lastError = node.unreachable(error);
+      } on FormatException catch (error) {
+        lastError = node.unreachable(error);
+      } finally {
+        _release();
+      }
+      leave(node);
+      var delay = lastError.retryAfter ?? Duration.zero;
+      if (attempts % _nodes.length == 0 || delay > Duration.zero) delay += backoff.next();
+      if (delay >= remaining()) throw lastError;
+      await lifetime.sleep(delay);
+    }
+  }
+
+  Future<void> _acquire() async {
+    if (_running < _maxConcurrentRequests) {
+      _running++;
+    } else {
+      _waiting.add(Completer());
+      await _waiting.last.future;
+    }
+  }
+
+  void _release() => _waiting.isEmpty ? _running-- : _waiting.removeFirst().complete();
+}
+
+/// Returns the field [name] of a JSON response, or throws a [FormatException].
+T field<T>(Response response, String name) {
+  final json = jsonDecode(utf8.decode(response.body));
+  if (json is Map<String, Object?> && json[name] is T) return json[name] as T;
+  throw const FormatException('missing field');
+}
+
+/// Returns the delay in the `Retry-After` header of [response].
+Duration? retryAfter(HttpClientResponse response) {
+  const day = 24 * 60 * 60;
+  final seconds = int.tryParse(response.headers['retry-after']?.first ?? '');
+  return seconds == null ? null : Duration(seconds: seconds.clamp(0, day));
+}
+
+Exception _rejection(HttpClientResponse response, Uint8List body) {
+  Object? problem;
+  try {
+    problem = jsonDecode(utf8.decode(body));
+  } on FormatException {
+    // The response comes from a proxy or from another kind of server.
+  }
+  final status = response.statusCode;
+  var (code, message) = switch (problem) {
+    {'code': final String code, 'detail': final String detail} => (code, detail),
+    _ => ('protocol_error', "The server returned HTTP status $status. Check the relay's URL."),
+  };
+  if (problem case {'errors': final List<Object?> errors}) {
+    for (final error in errors) {
+      if (error case {'field': final String field, 'detail': final String detail}) {
+        message += ' $field: $detail.';
+      }
+    }
+  }
+  final delay = retryAfter(response);
+  final error = HeliographException(code, message, status: status, retryAfter: delay);
+  final hasWrongClock = problem is Map<String, Object?> && problem['server_time'] != null;
+  return status == HttpStatus.unauthorized && !hasWrongClock ? KeyRejected(error) : error;
+}
+
+Uri _parseUrl(String text) {
+  final url = Uri.tryParse(text);
+  final isHttp = url != null && (url.isScheme('http') || url.isScheme('https'));
+  if (!isHttp || url.host.isEmpty || url.hasQuery || url.hasFragment || url.userInfo.isNotEmpty) {
+    throw ArgumentError('Must be URLs such as https://relay.example.org', 'urls');
+  }
+  return url;
+}

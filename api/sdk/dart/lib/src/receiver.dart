@@ -1,0 +1,163 @@
+import 'dart:async';
+import 'dart:io';
+
+import 'connection.dart';
+import 'contact.dart';
+import 'exception.dart';
+import 'incoming.dart';
+import 'lifetime.dart';
+import 'nodes.dart';
+import 'session.dart';
+
+/// A new connection can repeat messages whose acknowledgment was in flight. By default, a mailbox
+/// holds at most this many messages.
+const _maxRememberedAcks = 10000;
+
+/// The longest delay before a reconnect. A connection that lasts longer resets the backoff.
+const _maxDelay = Duration(milliseconds: 2500);
+
+/// One stream of messages, which reconnects until the app cancels it.
+final class Receiver {
+  /// Creates a receiver that connects when the app listens to [stream].
+  Receiver(this._session, this._heartbeat, this._findContact);
+
+  final Session _session;
+  final Duration _heartbeat;
+  final Future<Contact?> Function(String deviceId) _findContact;
+  final _lifetime = Lifetime();
+  final _unacknowledged = <Object>{};
+  final _acknowledged = <Object>{};
+  Completer<void>? _resumed;
+
+  /// Whether the API key was replaced after the last successful authentication.
+  var _hasNewKey = false;
+
+  // The controller is synchronous, so a pause takes effect before the next message is decrypted.
+  late final StreamController<Incoming> _controller = StreamController(
+    sync: true,
+    onListen: () => scheduleMicrotask(_run),
+    onResume: () {
+      _resumed?.complete();
+      _resumed = null;
+    },
+    onCancel: _lifetime.end,
+  );
+
+  /// The messages, each at most once.
+  Stream<Incoming> get stream => _controller.stream;
+
+  Future<void> _run() async {
+    final removeListener = _session.nodes.lifetime.onEnd(_lifetime.end);
+    final backoff = Backoff(const Duration(milliseconds: 100), _maxDelay);
+    try {
+      while (!_lifetime.hasEnded) {
+        final node = _session.nodes.current;
+        final uptime = Stopwatch()..start();
+        var retryAfter = Duration.zero;
+        try {
+          await _receiveFrom(node);
+        } on HeliographException catch (error) {
+          if (!error.isTemporary) rethrow;
+          retryAfter = error.retryAfter ?? Duration.zero;
+        }
+        _session.nodes.leave(node);
+        if (uptime.elapsed > _maxDelay) backoff.reset();
+        await _lifetime.sleep(retryAfter + backoff.next());
+      }
+    } catch (error, stack) {
+      if (!_lifetime.hasEnded) _controller.addError(error, stack);
+    } finally {
+      removeListener();
+      unawaited(_controller.close());
+    }
+  }
+
+  /// Delivers messages until the connection to [node] ends.
+  Future<void> _receiveFrom(Node node) async {
+    final timeout = _session.nodes.requestTimeout;
+    final connection = await _network(node, Connection.open(node, _lifetime, timeout));
+    final apiKey = _session.apiKey;
+    try {
+      connection.send({'type': 'auth', 'token': apiKey, 'ack': 'explicit'});
+      var read = connection.next(timeout);
+      while (true) {
+        final frame = await _network(node, read);
+        if (frame == null) break;
+        switch (frame['type']) {
+          case 'auth_success':
+            _hasNewKey = false;
+          case 'message' || 'file' || 'receipt':
+            await _deliver(frame);
+        }
+        read = _nextFrame(connection);
+      }
+      await _handleClose(connection.closeCode, apiKey);
+    } finally {
+      unawaited(connection.close());
+    }
+  }
+
+  /// Makes the network errors of [future] temporary. Errors of the app's store stay fatal.
+  Future<T> _network<T>(Node node, Future<T> future) => future.onError<Object>(
+    (error, _) => throw node.unreachable(error),
+    test: (error) => error is IOException || error is TimeoutException || error is FormatException,
+  );
+
+  /// Waits for a frame, and probes a silent connection.
+  ///
+  /// [WebSocket.pingInterval] would close a healthy connection while the app has paused the stream.
+  /// The relay responds to the `ping` frame with an `error` frame, which proves that it is running.
+  Future<Map<String, Object?>?> _nextFrame(Connection connection) async {
+    try {
+      return await connection.next(_heartbeat);
+    } on TimeoutException {
+      connection.send({'type': 'ping'});
+      return connection.next(_heartbeat);
+    }
+  }
+
+  Future<void> _handleClose(int? code, String apiKey) async {
+    switch (code) {
+      case 3000 || 4401 when _hasNewKey:
+        throw const HeliographException('token_invalid', 'The relay rejected a new API key.');
+      case 3000 || 4401:
+        await _lifetime.wait(_session.replaceKey(apiKey, Stopwatch()..start()));
+        _hasNewKey = true;
+      case 3003:
+        throw const HeliographException('device_banned', 'The operator has banned this device.');
+      case 1002 || 1003 || 1007:
+        throw HeliographException('protocol_error', 'The WebSocket closed with code $code.');
+    }
+  }
+
+  Future<void> _deliver(Map<String, Object?> frame) async {
+    final (priority, seq) = (frame['priority'], frame['seq']);
+    if (priority is! String || seq is! int) {
+      const message = 'The relay sent a message that cannot be acknowledged.';
+      throw const HeliographException('protocol_error', message);
+    }
+    // A relay that is restored from a backup uses sequence numbers again, for other messages.
+    final key = (priority, seq, frame['message_id']);
+    if (_acknowledged.contains(key) || !_unacknowledged.add(key)) return;
+    Future<void> ack() async {
+      final position = {'priority': priority, 'seq': seq};
+      await _session.request(
+        '/api/v1/messages/acknowledge',
+        (response) => field<int>(response, 'acknowledged'),
+        json: {
+          'seqs': [position],
+        },
+      );
+      _unacknowledged.remove(key);
+      _acknowledged.add(key);
+      if (_acknowledged.length > _maxRememberedAcks) _acknowledged.remove(_acknowledged.first);
+    }
+
+    while (_controller.isPaused) {
+      await _lifetime.wait((_resumed ??= Completer()).future);
+    }
+    final incoming = await decodeIncoming(frame, ack, _session.identity, _findContact);
+    _lifetime.check();
+    _controller.add(incoming);
+  }
+}

@@ -1,0 +1,131 @@
+/// Registration, and requests that need an API key.
+library;
+
+import 'dart:convert';
+import 'dart:io';
+
+import 'exception.dart';
+import 'identity.dart';
+import 'nodes.dart';
+import 'store.dart';
+
+const _apiKeyName = 'device.key.api-key';
+
+/// The name of a relay that has no public URL.
+final _generatedName = RegExp(r'^heliograph-[0-9a-fA-F]{16}$');
+
+/// Returns whether a relay at [host] may call itself [name] in a challenge.
+///
+/// Without this check, a malicious relay could pass on the challenge of another relay, and use the
+/// signature to register as this device there.
+bool isRelayName(String name, String host) {
+  final address = InternetAddress.tryParse(host.replaceAll(RegExp(r'[\[\]]'), ''));
+  final isLoopback = host.toLowerCase() == 'localhost' || (address?.isLoopback ?? false);
+  return name.toLowerCase() == host.toLowerCase() || (isLoopback && _generatedName.hasMatch(name));
+}
+
+/// A registered device.
+final class Session {
+  /// Creates a session. Call [start] before making requests.
+  Session(this.nodes, this.identity, this._store, this._relayName);
+
+  /// The nodes of the relay.
+  final Nodes nodes;
+
+  /// The device's keys.
+  final Identity identity;
+
+  /// The current API key.
+  late String apiKey;
+
+  final Store _store;
+  final String? _relayName;
+  Future<void>? _registration;
+
+  /// Loads the saved API key, or registers the device.
+  Future<void> start() async {
+    Object? saved;
+    try {
+      saved = jsonDecode(await _store.read(_apiKeyName) ?? 'null');
+    } on FormatException {
+      // Registering again replaces the corrupt value.
+    }
+    if (saved case {
+      'device': final String device,
+      'api_key': final String key,
+    } when device == identity.contact.deviceId) {
+      apiKey = key;
+    } else {
+      await _register(Stopwatch()..start());
+    }
+  }
+
+  /// Replaces the API key [rejected]. Concurrent callers share one registration.
+  Future<void> replaceKey(String rejected, Stopwatch clock) async {
+    if (rejected != apiKey) return;
+    await (_registration ??= _register(clock).whenComplete(() => _registration = null));
+  }
+
+  /// Sends an authenticated request, with retries. If [parse] throws a [FormatException], the
+  /// request is retried too.
+  Future<T> request<T>(
+    String path,
+    T Function(Response) parse, {
+    Object? json,
+    Map<String, String>? headers,
+    int timeScale = 1,
+  }) async {
+    final clock = Stopwatch()..start();
+    late String usedKey;
+    Future<T> attempt(Node node) async {
+      usedKey = apiKey;
+      final allHeaders = {...?headers, 'authorization': 'Bearer $usedKey'};
+      return parse(await node.request(path, json: json, headers: allHeaders));
+    }
+
+    for (var hasRegistered = false; ; hasRegistered = true) {
+      try {
+        return await nodes.retry(attempt, clock, timeScale: timeScale);
+      } on KeyRejected catch (rejection) {
+        if (hasRegistered) throw rejection.error;
+        await replaceKey(usedKey, timeScale == 1 ? clock : (Stopwatch()..start()));
+      }
+    }
+  }
+
+  Future<void> _register(Stopwatch clock) async {
+    final String key;
+    try {
+      key = await nodes.retry(_registerAt, clock);
+    } on KeyRejected catch (rejection) {
+      throw rejection.error;
+    }
+    apiKey = key;
+    await _store.delete(_apiKeyName);
+    final saved = {'device': identity.contact.deviceId, 'api_key': key};
+    await _store.putIfAbsent(_apiKeyName, jsonEncode(saved));
+  }
+
+  Future<String> _registerAt(Node node) async {
+    final deviceId = identity.contact.deviceId;
+    final query = 'device_id=${Uri.encodeComponent(deviceId)}';
+    final challenge = await node.request('/api/v1/auth/challenge?$query');
+    final text = field<String>(challenge, 'text');
+    final name = text.split('\n').first;
+    if (!isRelayName(name, _relayName ?? node.url.host)) {
+      throw HeliographException(
+        'relay_mismatch',
+        'The relay at ${node.url.origin} calls itself ${jsonEncode(name)}. Use its public URL, or '
+            'pass that name as relayName if you trust the relay.',
+      );
+    }
+    final registration = {
+      'device_id': deviceId,
+      'challenge': field<String>(challenge, 'challenge'),
+      'public_key': base64.encode(await identity.signingKey()),
+      'signature': base64.encode(await identity.sign(text)),
+    };
+    nodes.lifetime.check();
+    return field(await node.request('/api/v1/auth/register', json: registration), 'api_key');
+  }
+}

@@ -1,0 +1,97 @@
+import 'dart:io';
+
+/// Persistent storage for one device's secret, API key and contacts.
+///
+/// Use [DirectoryStore], or implement this interface on the platform's secure storage. Each name is
+/// a short ASCII file name.
+abstract interface class Store {
+  /// Returns the value saved under [name], or `null` if there is none.
+  Future<String?> read(String name);
+
+  /// Saves [value] unless [name] already has a value, and returns the value that [name] now has.
+  ///
+  /// This must be atomic. Otherwise, two clients that start together could overwrite a secret.
+  Future<String> putIfAbsent(String name, String value);
+
+  /// Deletes the value saved under [name], if there is one.
+  Future<void> delete(String name);
+}
+
+/// A [Store] that keeps each value in a file that only the current user can read.
+///
+/// The device's secret is in `device.key`, in the format of the `heliograph` command.
+final class DirectoryStore implements Store {
+  /// Creates a store in the directory [path]. The first write creates the directory.
+  const DirectoryStore(this.path);
+
+  /// The path of the directory.
+  final String path;
+
+  @override
+  Future<String?> read(String name) async {
+    try {
+      return await File('$path/$name').readAsString();
+    } on PathNotFoundException {
+      return null;
+    }
+  }
+
+  // The file lock excludes other processes. Synchronous calls exclude the rest of this isolate.
+  @override
+  Future<String> putIfAbsent(String name, String value) async {
+    final directory = Directory(path)..createSync(recursive: true);
+    final lock = File('$path/.lock').openSync(mode: FileMode.append);
+    try {
+      lock.lockSync(FileLock.blockingExclusive);
+      final file = File('$path/$name');
+      if (file.existsSync()) return file.readAsStringSync();
+      // `dart:io` cannot set a file's mode, so the file starts out in a private directory.
+      final staging = directory.createTempSync('.new');
+      try {
+        final staged = File('${staging.path}/value')..writeAsStringSync(value, flush: true);
+        _makePrivate(staged);
+        staged.renameSync(file.path);
+      } finally {
+        staging.deleteSync(recursive: true);
+      }
+      return value;
+    } finally {
+      lock.closeSync();
+    }
+  }
+
+  @override
+  Future<void> delete(String name) async {
+    try {
+      await File('$path/$name').delete();
+    } on PathNotFoundException {
+      // The value is already deleted.
+    }
+  }
+
+  /// Other platforms protect an app's files with a sandbox or with inherited access rules.
+  static void _makePrivate(File file) {
+    if (!Platform.isLinux && !Platform.isMacOS) return;
+    const groupAndOthers = 0x3f;
+    if (file.statSync().mode & groupAndOthers == 0) return;
+    if (Process.runSync('chmod', ['600', file.absolute.path]).exitCode != 0) {
+      throw FileSystemException('Cannot restrict the file to its owner', file.path);
+    }
+  }
+}
+
+/// A [Store] for tests, which forgets everything when the program exits.
+///
+/// A device id stays bound to its first secret, so use a new device id with each new store.
+final class MemoryStore implements Store {
+  final _values = <String, String>{};
+
+  @override
+  Future<String?> read(String name) async => _values[name];
+
+  @override
+  Future<String> putIfAbsent(String name, String value) async => _values[name] ??= value;
+
+  @override
+  Future<void> delete(String name) async => _values.remove(name);
+}

@@ -1,0 +1,9 @@
+name: heliograph
+description: >-
+  Client for the Heliograph relay. Sends and receives end-to-end encrypted messages and files, with
+  retries, failover between nodes and explicit acknowledgments.
+version: 0.3.0
+topics: [messaging, encryption, websocket]
+
+environment:
+  sdk: ^3.8.0

@@ -1,0 +1,13 @@
+// Runs all tests, or those whose name contains the first argument.
+
+import 'dart:io';
+
+import 'client_tests.dart';
+import 'format_tests.dart';
+import 'support.dart';
+
+Future<void> main(List<String> arguments) async {
+  formatTests();
+  clientTests();
+  if (!await runTests(arguments.firstOrNull ?? '')) exit(1);
+}

@@ -1,0 +1,122 @@
+// A scripted relay, for failures that a real cluster does not produce on demand.
+
+import 'dart:convert';
+import 'dart:io';
+
+import 'support.dart';
+
+/// A request that the relay received on the node with the index `node`.
+typedef Call = ({int node, String path, Json body, HttpRequest http});
+
+final class FakeRelay {
+  static Future<FakeRelay> start() async {
+    final relay = FakeRelay();
+    for (var node = 0; node < 2; node++) {
+      final server = await HttpServer.bind(InternetAddress.loopbackIPv4, 0);
+      server.listen((request) => relay._serve(node, request).ignore());
+      relay.urls.add('http://127.0.0.1:${server.port}');
+      afterTest(() => server.close(force: true));
+    }
+    return relay;
+  }
+
+  final urls = <String>[];
+  final calls = <Call>[];
+
+  /// The open, authenticated WebSockets.
+  final sockets = <WebSocket>[];
+
+  /// The frames that each new WebSocket gets.
+  final mailbox = <Json>[];
+
+  /// The chunks of the only file.
+  final chunks = <int, List<int>>{};
+
+  /// Returns `true` if it has taken over the request.
+  bool Function(Call) intercept = (_) => false;
+
+  /// The close code with which to reject the authentication of WebSockets.
+  int? rejectSocketsWith;
+
+  var answersPings = true;
+
+  List<Call> callsTo(String suffix) => [...calls.where((call) => call.path.endsWith(suffix))];
+
+  /// Adds a frame to the mailbox, and sends it to all WebSockets.
+  void deliver(Json fields) {
+    final seq = mailbox.length + 1;
+    mailbox.add({
+      'type': 'message',
+      'message_id': '$seq',
+      'priority': 'normal',
+      'seq': seq,
+      ...fields,
+    });
+    for (final socket in sockets) {
+      socket.add(jsonEncode(mailbox.last));
+    }
+  }
+
+  Future<void> _serve(int node, HttpRequest http) async {
+    final text = http.method == 'POST' ? await utf8.decodeStream(http) : '{}';
+    final call = (node: node, path: http.uri.path, body: jsonDecode(text) as Json, http: http);
+    calls.add(call);
+    if (intercept(call)) return;
+    switch (call.path.split('/').last) {
+      case 'ws':
+        await _serveSocket(await WebSocketTransformer.upgrade(http));
+      case 'challenge':
+        call.respond(200, {'challenge': '00', 'text': '127.0.0.1\ndevice\n00'});
+      case 'register':
+        call.respond(200, {'api_key': 'key${calls.length}'});
+      case 'send':
+        call.respond(202, {'message_id': call.body['message_id']});
+      case 'acknowledge':
+        call.respond(200, {'acknowledged': 1});
+      case 'chunk':
+        chunks[call.body['chunk_index'] as int] = base64.decode(call.body['chunk_data'] as String);
+        final isComplete = chunks.length == call.body['total_chunks'];
+        call.respond(200, {
+          'received_chunks': chunks.length,
+          'complete': isComplete,
+          'file_id': 'f',
+        });
+      default:
+        final start = int.parse(http.headers.value('range')!.split(RegExp('[=-]'))[1]);
+        http.response
+          ..statusCode = HttpStatus.partialContent
+          ..add(chunks[start ~/ (512 * 1024)]!.sublist(start % (512 * 1024)));
+        await http.response.close();
+    }
+  }
+
+  Future<void> _serveSocket(WebSocket socket) async {
+    await for (final text in socket) {
+      if (rejectSocketsWith != null) {
+        socket.close(rejectSocketsWith).ignore();
+      } else if (jsonDecode(text as String) case {'type': 'auth', 'ack': 'explicit'}) {
+        sockets.add(socket);
+        [
+          {'type': 'auth_success'},
+          {'type': 'from_the_future'},
+          ...mailbox,
+        ].map(jsonEncode).forEach(socket.add);
+      } else if (answersPings) {
+        socket.add('{"type":"error","code":"unknown_type"}');
+      }
+    }
+    sockets.remove(socket);
+  }
+}
+
+extension Respond on Call {
+  /// Sends a response. Returns `true`, for use in [FakeRelay.intercept].
+  bool respond(int status, Object body, [Map<String, String> headers = const {}]) {
+    headers.forEach(http.response.headers.set);
+    http.response
+      ..statusCode = status
+      ..write(body is String ? body : jsonEncode(body))
+      ..close().ignore();
+    return true;
+  }
+}
