@@ -1,0 +1,247 @@
+"""The client of one device."""
+
+import asyncio
+import math
+import uuid
+import weakref
+from collections.abc import Sequence
+from datetime import timedelta
+from os import PathLike
+from pathlib import Path
+from ssl import SSLContext
+from typing import Self
+
+from . import _files
+from ._crypto import Contact, is_valid_id
+from ._errors import DeadlineError, HeliographError
+from ._files import DownloadedFile, ProgressCallback
+from ._messages import FileMessage, Priority
+from ._relay import Relay, expect, parse_urls, to_base64
+from ._store import Store
+from ._stream import MessageStream, Receiver
+
+# No relay can be configured to accept more. Its default limit is 720 KiB.
+_MAX_CONTENT_BYTES = 1024 * 1024
+
+
+class Client:
+    """One device's connection to a Heliograph cluster. Create it with `Client.connect`.
+
+    Tasks of one event loop may use a client concurrently. Every method that contacts the relay
+    retries temporary failures on all nodes. It raises `DeadlineError` if the time runs out, and
+    `RelayError` if the relay rejects the request permanently.
+    """
+
+    def __init__(self, relay: Relay, store: Store, heartbeat: float) -> None:
+        self._relay = relay
+        self._store = store
+        self._heartbeat = heartbeat
+        self._streams: weakref.WeakSet[MessageStream] = weakref.WeakSet()
+
+    @classmethod
+    async def connect(
+        cls,
+        urls: str | Sequence[str],
+        device_id: str,
+        store: str | PathLike[str],
+        *,
+        timeout: float = 60.0,
+        heartbeat: float = 30.0,
+        ssl: SSLContext | None = None,
+        gateway_name: str | None = None,
+        invite: str | None = None,
+    ) -> Self:
+        """Signs in as a device. The first call creates the device's key and registers the device.
+
+        Args:
+            urls: The URL of the relay, or the URLs of several of its nodes.
+            device_id: The device's name on the relay, such as `alice`.
+            store: The directory for the device's key and contacts. It is created if necessary.
+            timeout: The number of seconds for which each request is retried.
+            heartbeat: The seconds of silence after which a message stream tests its connection.
+            ssl: The TLS settings, for example to trust a private certificate authority.
+            gateway_name: The relay's public host name, if `urls` contains other host names.
+            invite: The invitation token, if the relay requires one to register.
+
+        Raises:
+            RelayError: The relay refused the device. The code `device_taken` means that another
+                key has registered `device_id`.
+            StoreError: The key file is corrupt.
+        """
+        node_urls = parse_urls(urls)
+        _check_id("device_id", device_id)
+        if not (timeout > 0 and heartbeat > 0):
+            raise ValueError("timeout and heartbeat must be positive numbers of seconds")
+        files = await asyncio.to_thread(Store, Path(store), device_id)
+        api_key = await asyncio.to_thread(files.load_api_key)
+        relay = Relay(
+            node_urls,
+            files,
+            api_key,
+            timeout=timeout,
+            ssl=ssl,
+            gateway_name=gateway_name,
+            invite=invite,
+        )
+        try:
+            # Any authenticated request registers the device if the saved API key is not valid.
+            await relay.call("GET", "/api/v1/contacts/policy")
+        except BaseException:
+            await relay.session.close()
+            raise
+        return cls(relay, files, heartbeat)
+
+    @property
+    def device_id(self) -> str:
+        """The id of this device."""
+        return self._store.identity.contact.device_id
+
+    @property
+    def contact(self) -> str:
+        """This device's contact link, which holds its id and its public encryption key."""
+        return self._store.identity.contact.link
+
+    async def add_contact(self, link: str) -> str:
+        """Saves another device's contact link in the store, and returns the id of that device.
+
+        Get the link over a channel that you trust. An attacker who replaces the link can read the
+        messages that you send to the device.
+
+        Raises:
+            ContactError: The link is invalid, or a different key is saved for the same device.
+        """
+        contact = Contact.parse(link)
+        await asyncio.to_thread(self._store.add_contact, contact)
+        return contact.device_id
+
+    async def remove_contact(self, device_id: str) -> None:
+        """Deletes a contact from the store. Does nothing if the device is not a contact."""
+        await asyncio.to_thread(self._store.remove_contact, device_id)
+
+    async def send(
+        self,
+        to: str,
+        content: str | bytes,
+        *,
+        priority: Priority = "normal",
+        ttl: timedelta | None = None,
+        receipt: bool = False,
+        message_id: str | None = None,
+    ) -> str:
+        """Encrypts and sends a message. Returns its id once a majority of replicas have stored it.
+
+        Args:
+            to: The device id of a contact.
+            content: Text or bytes. By default, the relay accepts up to about 720 KiB.
+            priority: The relay delivers messages of a higher priority first.
+            ttl: How long the relay keeps the message for the recipient. The default is the
+                relay's, normally 30 days.
+            receipt: Whether to get a `Receipt` when the message is acknowledged or expires.
+            message_id: An idempotency key. The relay stores a message only once if it is sent
+                again with the same id and content, by default within an hour.
+
+        Raises:
+            ContactError: `to` is not a contact.
+            DeadlineError: The outcome is unknown. To try again without risking a duplicate, pass
+                the error's `message_id`.
+        """
+        plaintext = content.encode() if isinstance(content, str) else bytes(memoryview(content))
+        if len(plaintext) > _MAX_CONTENT_BYTES:
+            raise ValueError(f"a message of {len(plaintext)} bytes is too large: use send_file()")
+        if message_id is None:
+            message_id = str(uuid.uuid4())
+        _check_id("message_id", message_id)
+        contact = await asyncio.to_thread(self._store.find_contact, to)
+        body = {
+            "recipient_id": to,
+            "message_id": message_id,
+            "content": to_base64(self._store.identity.encrypt(contact, message_id, plaintext)),
+            "priority": priority,
+            "ttl_seconds": None if ttl is None else math.ceil(ttl.total_seconds()),
+            "receipt": receipt,
+        }
+        try:
+            response = await self._relay.call("POST", "/api/v1/messages/send", body)
+        except DeadlineError as error:
+            error.message_id = message_id
+            raise
+        expect(response, "message_id", str)
+        return message_id
+
+    def messages(self) -> MessageStream:
+        """Returns a stream of all unacknowledged messages, followed by new messages as they arrive.
+
+        The stream reconnects by itself and yields each message once. Call `ack` on a message after
+        handling it, or the next stream yields the message again. Read only one stream per device
+        at a time.
+
+        The stream ends when the client is closed. It raises `RelayError` if reconnecting cannot
+        help, for example because the device is banned.
+        """
+        if self._relay.session.closed:
+            raise HeliographError("the client is closed")
+        stream = MessageStream(Receiver(self._relay, self._store, self._heartbeat).run())
+        self._streams.add(stream)
+        return stream
+
+    async def send_file(
+        self, to: str, source: str | PathLike[str], on_progress: ProgressCallback | None = None
+    ) -> str:
+        """Encrypts and uploads a file of up to 2 GiB, and returns the file's id.
+
+        The recipient gets a `FileMessage` when the upload is complete. To resume an interrupted
+        upload, even after a restart, send the same file to the same recipient within a day.
+
+        Args:
+            to: The device id of a contact.
+            source: The path of the file. Its last component is encrypted and sent as the name.
+            on_progress: Called with the uploaded and the total bytes after each chunk.
+
+        Raises:
+            ContactError: `to` is not a contact.
+            OSError: The file cannot be read.
+        """
+        contact = await asyncio.to_thread(self._store.find_contact, to)
+        return await _files.upload(self._relay, self._store, contact, Path(source), on_progress)
+
+    async def download_file(
+        self,
+        message: FileMessage,
+        destination: str | PathLike[str],
+        on_progress: ProgressCallback | None = None,
+    ) -> DownloadedFile:
+        """Downloads and decrypts a file. Does not acknowledge `message`.
+
+        Until the download is complete, the encrypted bytes are kept next to `destination`. To
+        resume an interrupted download, even after a restart, pass the same destination again.
+
+        Args:
+            message: The announcement of the file.
+            destination: The path to create or replace once the whole file is authenticated.
+            on_progress: Called with the downloaded and the total bytes after each chunk.
+
+        Raises:
+            ContactError: The sender is not a contact.
+            DecryptionError: The sender did not encrypt this file for this device.
+            OSError: The file cannot be written.
+        """
+        path = Path(destination)
+        return await _files.download(self._relay, self._store, message, path, on_progress)
+
+    async def close(self) -> None:
+        """Ends all message streams and closes all connections. Unfinished requests fail."""
+        try:
+            await asyncio.gather(*(stream.aclose() for stream in self._streams))
+        finally:
+            await self._relay.session.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+def _check_id(parameter: str, value: str) -> None:
+    if not is_valid_id(value):
+        raise ValueError(f"{parameter} must be 1 to 128 bytes of text without control characters")

@@ -1,0 +1,206 @@
+"""Encrypted, resumable file transfers that hold only one chunk in memory."""
+
+import asyncio
+import glob
+import hashlib
+import os
+import stat
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO, TypeAlias
+
+from ._crypto import Contact, file_metadata, split
+from ._errors import DecryptionError, HeliographError, RelayError
+from ._messages import FileMessage
+from ._relay import Relay, expect, to_base64
+from ._store import Store, sync_directory
+
+# Small enough that a failed request loses little progress.
+CHUNK_BYTES = 512 * 1024
+# The relay's fixed limit. The relay itself notices it only after it has received this much.
+_MAX_FILE_BYTES = 2 * 1024**3
+
+ProgressCallback: TypeAlias = Callable[[int, int], object]
+"""A function that receives the transferred and the total size of an encrypted file, in bytes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DownloadedFile:
+    """A decrypted file, which is proven to come from the contact `sender`."""
+
+    path: Path
+    sender: str
+    name: str
+    """The name that the sender gave the file. Never use it as a path without checking it."""
+    encrypted_at: datetime
+    """The time of encryption, according to the sender's clock."""
+
+
+async def upload(
+    relay: Relay, store: Store, to: Contact, path: Path, on_progress: ProgressCallback | None
+) -> str:
+    """Uploads a file, or resumes an upload of the same name and content. Returns the file id."""
+    identity = store.identity
+    with await asyncio.to_thread(_open_regular_file, path) as file:
+        size = os.fstat(file.fileno()).st_size
+        total = identity.encrypted_file_size(file_metadata(path.name, 0), size)
+        if total > _MAX_FILE_BYTES:
+            raise ValueError(f"{path} is too large: an encrypted file may have at most 2 GiB")
+        # Resuming repeats the ephemeral key, which is safe only for the same plaintext. The key is
+        # therefore derived from these hashes, and each block is compared with its hash before it
+        # is encrypted.
+        hashes = await asyncio.to_thread(_hash_blocks, file, size)
+        inputs = (to.link.encode(), os.fsencode(path.name), b"".join(hashes))
+        fingerprint = identity.keyed_hash(b"upload", *inputs)[:16].hex()
+        upload_id, started_at = await asyncio.to_thread(store.start_upload, fingerprint)
+        metadata = file_metadata(path.name, started_at)
+        seed = identity.keyed_hash(b"file", upload_id.encode(), metadata, *inputs)
+        encrypted = identity.encrypt_file(to, metadata, _verified_blocks(file, hashes), seed)
+        try:
+            file_id = await _send_chunks(relay, to, upload_id, encrypted, total, on_progress)
+        except RelayError as error:
+            if error.code in ("file_expired", "message_conflict"):
+                await asyncio.to_thread(store.forget_upload, fingerprint)
+            raise
+    await asyncio.to_thread(store.forget_upload, fingerprint)
+    if file_id is None:
+        raise HeliographError("the relay no longer has the first chunks. Send the file again.")
+    return file_id
+
+
+async def download(
+    relay: Relay,
+    store: Store,
+    message: FileMessage,
+    path: Path,
+    on_progress: ProgressCallback | None,
+) -> DownloadedFile:
+    """Downloads a file, or resumes its download, and then decrypts it into `path`."""
+    sender = await asyncio.to_thread(store.find_contact, message.sender)
+    if not (message.file_id.isascii() and message.file_id.isalnum()):
+        raise HeliographError("the relay announced an invalid file id")
+    partial = path.with_name(f"{path.name}.{message.file_id}.part")
+    with await asyncio.to_thread(_open_partial_download, partial) as encrypted:
+        done = encrypted.seek(0, os.SEEK_END)
+        while True:
+            if on_progress:
+                on_progress(min(done, message.size), message.size)
+            if done >= message.size:
+                break
+            end = min(done + CHUNK_BYTES, message.size)
+            chunk = await relay.download(message.file_id, done, end)
+            await asyncio.to_thread(_write_and_flush, encrypted, chunk)
+            done = end
+        encrypted.seek(0)
+        try:
+            name, encrypted_at = await _decrypt_into(store, sender, encrypted, partial, path)
+        except DecryptionError:
+            # The local copy may be at fault, so the next attempt downloads the file again.
+            encrypted.close()
+            partial.unlink(missing_ok=True)
+            raise
+    await asyncio.to_thread(partial.unlink, missing_ok=True)
+    return DownloadedFile(path=path, sender=message.sender, name=name, encrypted_at=encrypted_at)
+
+
+async def _send_chunks(
+    relay: Relay,
+    to: Contact,
+    upload_id: str,
+    encrypted: Iterator[bytes],
+    total: int,
+    on_progress: ProgressCallback | None,
+) -> str | None:
+    """Returns the file id, or `None` if the relay has discarded chunks of the upload."""
+    chunks = split(encrypted, CHUNK_BYTES)
+    total_chunks = -(-total // CHUNK_BYTES)
+    received = 0
+    for index in range(total_chunks):
+        chunk = await asyncio.to_thread(next, chunks, b"")
+        # Chunks are sent in order, so the relay's count is the index of the first missing chunk.
+        if index < received:
+            continue
+        body = {
+            "message_id": upload_id,
+            "recipient_id": to.device_id,
+            "chunk_index": index,
+            "total_chunks": total_chunks,
+            "chunk_data": to_base64(chunk),
+        }
+        response = await relay.call("POST", "/api/v1/files/chunk", body, is_transfer=True)
+        received = expect(response, "received_chunks", int)
+        if received <= index:
+            break
+        if on_progress:
+            on_progress(min(received * CHUNK_BYTES, total), total)
+        if response.get("complete"):
+            return expect(response, "file_id", str)
+    return None
+
+
+async def _decrypt_into(
+    store: Store, sender: Contact, encrypted: IO[bytes], partial: Path, path: Path
+) -> tuple[str, datetime]:
+    """Decrypts a file, and creates `path` only after all of the content is authenticated."""
+    # A process that was killed while it decrypted this download has left such a file behind.
+    for stale in partial.parent.glob(f"{glob.escape(partial.name)}.*.tmp"):
+        stale.unlink(missing_ok=True)
+    descriptor, name = tempfile.mkstemp(".tmp", f"{partial.name}.", partial.parent)
+    temporary = Path(name)
+    try:
+        # After a cancellation, closing the output stops the worker thread.
+        with os.fdopen(descriptor, "wb") as output:
+            decrypt = store.identity.decrypt_file
+            file_name, seconds = await asyncio.to_thread(decrypt, sender, encrypted, output)
+            output.flush()
+            await asyncio.to_thread(os.fsync, descriptor)
+        try:
+            encrypted_at = datetime.fromtimestamp(seconds, UTC)
+        except (OSError, OverflowError, ValueError):
+            raise DecryptionError("the file has an invalid time of encryption") from None
+        await asyncio.to_thread(temporary.replace, path)
+    finally:
+        temporary.unlink(missing_ok=True)  # noqa: ASYNC240 (must also run after a cancellation)
+    # The app acknowledges the file next, so the file must survive a power failure.
+    await asyncio.to_thread(sync_directory, path.parent)
+    return file_name, encrypted_at
+
+
+def _open_regular_file(path: Path) -> IO[bytes]:
+    if not stat.S_ISREG(path.stat().st_mode):
+        raise ValueError(f"{path} is not a regular file")
+    return path.open("rb")
+
+
+def _open_partial_download(path: Path) -> IO[bytes]:
+    # Without append mode, two concurrent downloads write the same bytes to the same offsets.
+    path.touch(mode=0o600)
+    return path.open("r+b")
+
+
+def _write_and_flush(file: IO[bytes], data: bytes) -> None:
+    file.write(data)
+    file.flush()
+
+
+def _hash_blocks(file: IO[bytes], size: int) -> list[bytes]:
+    hashes = [hashlib.sha256(file.read(CHUNK_BYTES)).digest() for _ in range(0, size, CHUNK_BYTES)]
+    if file.tell() != size or file.read(1):
+        raise _file_changed()
+    return hashes
+
+
+def _verified_blocks(file: IO[bytes], hashes: list[bytes]) -> Iterator[bytes]:
+    file.seek(0)
+    for expected in hashes:
+        block = file.read(CHUNK_BYTES)
+        if hashlib.sha256(block).digest() != expected:
+            raise _file_changed()
+        yield block
+
+
+def _file_changed() -> HeliographError:
+    return HeliographError("the file changed during the upload. Send it again.")

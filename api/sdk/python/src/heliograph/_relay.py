@@ -1,0 +1,319 @@
+"""HTTP requests to the relay, with registration, retries and failover between nodes."""
+
+import asyncio
+import base64
+import contextlib
+import ipaddress
+import json
+import logging
+import random
+import re
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from ssl import SSLContext
+from typing import Any, TypeVar
+from urllib.parse import quote, urlsplit
+
+import aiohttp
+
+from ._errors import DeadlineError, HeliographError, RelayError
+from ._store import Store
+
+logger = logging.getLogger("heliograph")
+
+# Longer than the relay's own timeout of 10 s, so that a slow request ends with the relay's error.
+ATTEMPT_SECONDS = 15.0
+# The timeout for one chunk of a file adapts to the link between these bounds. The lower bound
+# detects a dead node quickly. The upper bound is enough for a link of about 1.5 KB/s.
+MIN_TRANSFER_SECONDS = 20.0
+MAX_TRANSFER_SECONDS = 480.0
+# Well below the relay's default limit of 200 connections per client address.
+_MAX_CONCURRENT_REQUESTS = 32
+# The largest expected response is a 512 KiB chunk of a file.
+_MAX_RESPONSE_BYTES = 1024 * 1024
+
+T = TypeVar("T")
+
+
+class Relay:
+    """The connections of one device to the nodes of a cluster."""
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        store: Store,
+        api_key: str | None,
+        *,
+        timeout: float,
+        ssl: SSLContext | None,
+        gateway_name: str | None,
+        invite: str | None,
+    ) -> None:
+        self._urls = urls
+        self._current = 0
+        self._store = store
+        self._api_key = api_key
+        self._timeout = timeout
+        self._transfer_seconds = MIN_TRANSFER_SECONDS
+        self._gateway_name = gateway_name
+        self._invite = invite
+        self._registration = asyncio.Lock()
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
+        self.session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=ssl or True),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[_reject_redirects],
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=ATTEMPT_SECONDS),
+        )
+
+    @property
+    def url(self) -> str:
+        """The URL of the node to use next."""
+        return self._urls[self._current]
+
+    def fail_over(self, failed_url: str) -> None:
+        """Moves to the next node, unless a concurrent request has already done so."""
+        if self.url == failed_url:
+            self._current = (self._current + 1) % len(self._urls)
+
+    def discard_api_key(self, rejected: str) -> None:
+        """Makes the next request register again, unless a concurrent request already has."""
+        if self._api_key == rejected:
+            self._api_key = None
+
+    async def api_key(self, url: str) -> str:
+        """Returns the API key. If there is none, makes one attempt to register at `url`."""
+        async with self._registration:
+            if self._api_key is None:
+                api_key = await self._register(url)
+                await asyncio.to_thread(self._store.save_api_key, api_key)
+                self._api_key = api_key
+            return self._api_key
+
+    async def call(
+        self, method: str, path: str, body: object = None, *, is_transfer: bool = False
+    ) -> dict[str, Any]:
+        """Makes an idempotent request with retries, and returns the JSON response."""
+        data = None if body is None else json.dumps(body).encode()
+
+        async def attempt(url: str, api_key: str) -> dict[str, Any]:
+            return _parse_json(await self._request(method, url + path, api_key, data))
+
+        return await self._retry(attempt, is_transfer=is_transfer)
+
+    async def download(self, file_id: str, start: int, end: int) -> bytes:
+        """Returns the bytes of a file from `start` up to but excluding `end`."""
+        path = f"/api/v1/files/{quote(file_id, safe='')}"
+        headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
+
+        async def attempt(url: str, api_key: str) -> bytes:
+            data = await self._request("GET", url + path, api_key, None, headers)
+            if len(data) != end - start:
+                raise aiohttp.ClientPayloadError("the response is not the requested range")
+            return data
+
+        return await self._retry(attempt, is_transfer=True)
+
+    async def _retry(self, attempt: Callable[[str, str], Awaitable[T]], *, is_transfer: bool) -> T:
+        """Tries the nodes in turn until `attempt` succeeds, fails permanently or is too late."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._timeout
+        delays = backoff(0.025, 1.0)
+        failures, has_registered = 0, False
+        while True:
+            url, api_key = self.url, None
+            limit = self._transfer_seconds if is_transfer else ATTEMPT_SECONDS
+            try:
+                # A slow chunk may finish after the deadline.
+                async with asyncio.timeout_at(None if is_transfer else deadline), self._slots:
+                    if self.session.closed:
+                        raise HeliographError("the client is closed")
+                    url, started = self.url, clock()
+                    async with asyncio.timeout(limit):
+                        api_key = await self.api_key(url)
+                        result = await attempt(url, api_key)
+                if is_transfer:
+                    self._set_transfer_timeout(3 * (clock() - started))
+                return result
+            except RelayError as error:
+                if api_key and is_api_key_rejected(error) and not has_registered:
+                    self.discard_api_key(api_key)
+                    has_registered = True
+                    continue
+                if not is_retryable(error):
+                    raise
+                failure: Exception = error
+            except aiohttp.ClientError as error:
+                failure = error
+            except TimeoutError as error:
+                failure = error
+                if is_transfer and limit < MAX_TRANSFER_SECONDS:
+                    # The link may be slow instead of dead, so try again with more time.
+                    self._set_transfer_timeout(2 * limit)
+                    deadline += limit
+            self.fail_over(url)
+            failures += 1
+            delay = next(delays) if failures % len(self._urls) == 0 else 0.0
+            code = ""
+            if isinstance(failure, RelayError):
+                code, delay = failure.code, delay + failure.retry_after
+            if clock() + delay >= deadline:
+                message = f"no node completed the request in time: {describe(failure)}"
+                raise DeadlineError(message, code) from failure
+            if failures == len(self._urls):
+                logger.warning("request failed on every node, retrying: %s", summarize(failure))
+            await asyncio.sleep(delay)
+
+    def _set_transfer_timeout(self, seconds: float) -> None:
+        self._transfer_seconds = min(max(seconds, MIN_TRANSFER_SECONDS), MAX_TRANSFER_SECONDS)
+
+    async def _register(self, url: str) -> str:
+        identity = self._store.identity
+        device_id = identity.contact.device_id
+        path = f"/api/v1/auth/challenge?device_id={quote(device_id, safe='')}"
+        response = _parse_json(await self._request("GET", url + path))
+        text, challenge = expect(response, "text", str), expect(response, "challenge", str)
+        name = text.partition("\n")[0]
+        if not is_expected_name(name, self._gateway_name or urlsplit(url).hostname or ""):
+            raise HeliographError(
+                f"the relay calls itself {name!r}, which does not match its URL, so it may be "
+                "impersonating another relay. Use the relay's public URL, or pass the name as "
+                "gateway_name if you trust it."
+            )
+        request = {
+            "device_id": device_id,
+            "public_key": to_base64(identity.signing_key.public_key().public_bytes_raw()),
+            "challenge": challenge,
+            "signature": to_base64(identity.signing_key.sign(text.encode())),
+            "invite": self._invite,
+        }
+        data = json.dumps(request).encode()
+        body = await self._request("POST", url + "/api/v1/auth/register", None, data)
+        return expect(_parse_json(body), "api_key", str)
+
+    async def _request(
+        self,
+        method: str,
+        url: str,
+        api_key: str | None = None,
+        data: bytes | None = None,
+        extra_headers: Mapping[str, str] | None = None,
+    ) -> bytes:
+        if self.session.closed:
+            raise HeliographError("the client is closed")
+        headers = {"X-MOSA-Timestamp": str(int(time.time())), **(extra_headers or {})}
+        if api_key is not None:
+            headers["Authorization"] = f"Bearer {api_key}"
+        if data is not None:
+            headers["Content-Type"] = "application/json"
+        async with self.session.request(method, url, data=data, headers=headers) as response:
+            body = bytearray()
+            async for part in response.content.iter_any():
+                body += part
+                if len(body) > _MAX_RESPONSE_BYTES:
+                    raise aiohttp.ClientPayloadError("the response is too large")
+            if response.status >= 300:
+                raise _relay_error(response.status, response.headers, bytes(body))
+            return bytes(body)
+
+
+def parse_urls(urls: str | Sequence[str]) -> list[str]:
+    """Validates and normalizes the node URLs that an app passed."""
+    parsed = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
+    if not parsed:
+        raise ValueError("urls is empty: pass the URL of at least one node")
+    for url in parsed:
+        parts = urlsplit(url)
+        has_extras = parts.query or parts.fragment or parts.username
+        if parts.scheme not in ("http", "https") or not parts.hostname or has_extras:
+            raise ValueError(f"invalid URL {url!r}: expected a URL like https://relay.example.org")
+        parts.port  # noqa: B018 (raises ValueError for an invalid port)
+    return list(dict.fromkeys(parsed))
+
+
+def is_expected_name(name: str, host: str) -> bool:
+    """Returns whether a challenge with the relay name `name` may be signed for `host`.
+
+    Without this check, a malicious relay could forward the challenge of another relay, and use the
+    signature to register as this device there.
+    """
+    is_loopback = host.lower() == "localhost"
+    with contextlib.suppress(ValueError):
+        is_loopback = ipaddress.ip_address(host.strip("[]")).is_loopback
+    is_generated = re.fullmatch("heliograph-[0-9a-fA-F]{16}", name) is not None
+    is_same = name.isascii() and name.lower().strip("[]") == host.lower().strip("[]")
+    return is_same or (is_generated and is_loopback)
+
+
+def backoff(first: float, last: float) -> Iterator[float]:
+    """Yields delays that double from about `first` to about `last` seconds, with jitter."""
+    while True:
+        yield first * random.uniform(0.5, 1.5)
+        first = min(2 * first, last)
+
+
+def is_retryable(error: RelayError) -> bool:
+    """Returns whether the request may succeed later or on another node."""
+    return error.status in (408, 429) or 500 <= error.status <= 599
+
+
+def is_api_key_rejected(error: RelayError) -> bool:
+    """Returns whether registering again may fix the error. A wrong clock also causes a 401."""
+    return error.status == 401 and not error.code.startswith("timestamp_")
+
+
+def summarize(error: BaseException) -> str:
+    """Describes a failure for the log, without URL paths or text that may contain a device id."""
+    if isinstance(error, RelayError):
+        return error.code or f"status {error.status}"
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return str(error).replace(" ssl:default", "")
+    return "timed out" if isinstance(error, TimeoutError) else type(error).__name__
+
+
+def describe(error: Exception) -> str:
+    """Describes a failure for an exception message."""
+    return str(error) if isinstance(error, RelayError) else summarize(error)
+
+
+def expect(response: Mapping[str, Any], name: str, kind: type[T]) -> T:
+    """Returns a required field of a response."""
+    if isinstance(value := response.get(name), kind):
+        return value
+    raise HeliographError(f"the response has no valid {name!r}. Is the URL a Heliograph relay?")
+
+
+def to_base64(data: bytes) -> str:
+    """Encodes bytes for a JSON field."""
+    return base64.b64encode(data).decode()
+
+
+def _parse_json(body: bytes) -> dict[str, Any]:
+    with contextlib.suppress(ValueError, RecursionError):
+        if isinstance(parsed := json.loads(body), dict):
+            return parsed
+    # A captive portal or a misconfigured proxy can respond with any page, so try another node.
+    raise aiohttp.ClientPayloadError("the response is not a JSON object")
+
+
+def _relay_error(status: int, headers: Mapping[str, str], body: bytes) -> RelayError:
+    code, detail = "", "the server returned an error without details"
+    with contextlib.suppress(aiohttp.ClientPayloadError):
+        match problem := _parse_json(body):
+            case {"code": str(code), "detail": str(detail)}:
+                for field in problem.get("errors") or []:
+                    detail += f" {field.get('field')}: {field.get('detail')}"
+    retry_after = headers.get("Retry-After", "")
+    return RelayError(code, detail, status, float(retry_after) if retry_after.isdecimal() else 0)
+
+
+async def _reject_redirects(
+    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Keeps the API key away from URLs that the app did not configure, also for WebSockets."""
+    response = await handler(request)
+    if 300 <= response.status < 400:
+        response.close()
+        detail = "the server responded with a redirect. Pass the relay's final URL instead."
+        raise RelayError("", detail, response.status)
+    return response

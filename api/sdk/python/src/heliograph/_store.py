@@ -1,0 +1,184 @@
+"""The directory that holds a device's key, API key, contacts and unfinished uploads.
+
+The key, API key and contact files have the formats of the `heliograph` command. All functions here
+block, so the client calls them in a worker thread.
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import secrets
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from ._crypto import Contact, Identity
+from ._errors import ContactError, StoreError
+
+# An upload expires on the relay at a fixed time after its first chunk. An older upload therefore
+# starts again, so that the recipient has enough time to download the file.
+_MAX_UPLOAD_AGE_SECONDS = 24 * 60 * 60
+
+
+class Store:
+    """The files of one device. Creates the directory and the key if they do not exist."""
+
+    def __init__(self, directory: Path, device_id: str) -> None:
+        self._directory = directory.absolute()
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._device_id = device_id
+        key_path = self._directory / f"{_file_stem(device_id)}.key"
+        self._api_key_path = key_path.with_suffix(".key.api-key")
+        self.identity = Identity(device_id, _load_or_create_secret(key_path))
+        self._lock = threading.Lock()
+        self._contacts: dict[str, dict[Path, Contact]] = {}
+        self._invalid_contact_file: Path | None = None
+        self._scanned_version: int | None = None
+
+    def load_api_key(self) -> str | None:
+        """Returns the saved API key. Ignores an invalid file, because the device can register."""
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            match json.loads(self._api_key_path.read_bytes()):
+                case {"device": self._device_id, "api_key": str(key)} if key.isprintable():
+                    return key
+        return None
+
+    def save_api_key(self, api_key: str) -> None:
+        """Replaces the saved API key."""
+        text = json.dumps({"device": self._device_id, "api_key": api_key})
+        _write(self._api_key_path, text, replace=True)
+
+    def find_contact(self, device_id: str) -> Contact:
+        """Returns the saved contact of a device, or raises `ContactError`."""
+        if device_id == self._device_id:
+            return self.identity.contact
+        with self._lock:
+            files = self._contact_files(device_id)
+        if len(set(files.values())) > 1:
+            raise ContactError(
+                f"{' and '.join(map(str, files))} contain different keys for {device_id!r}. Ask "
+                "the device's owner which key is correct, and delete the other file."
+            )
+        for contact in files.values():
+            return contact
+        message = f"{device_id!r} is not a contact. Pass its contact link to add_contact()."
+        if invalid := self._invalid_contact_file:
+            message += f" The file {invalid} was ignored, because it has no readable contact link."
+        raise ContactError(message)
+
+    def add_contact(self, contact: Contact) -> None:
+        """Saves a contact, unless a different key is saved for the same device."""
+        if contact.device_id == self._device_id and contact != self.identity.contact:
+            raise ContactError("the contact link has this device's own id, but a different key")
+        with self._lock:
+            saved = set(self._contact_files(contact.device_id).values())
+            if saved - {contact}:
+                raise ContactError(
+                    f"a different key is saved for {contact.device_id!r}. If the device's owner "
+                    "confirms that the key has changed, call remove_contact() first."
+                )
+            if not saved:
+                stem = _file_stem(contact.device_id)
+                if (self._directory / f"{stem}.contact").exists():
+                    stem += f"-{secrets.token_hex(4)}"
+                _write(self._directory / f"{stem}.contact", contact.link + "\n", replace=False)
+
+    def remove_contact(self, device_id: str) -> None:
+        """Deletes the saved contact of a device, if there is one."""
+        with self._lock:
+            self._scan_contacts()
+            for path in self._contacts.pop(device_id, {}):
+                path.unlink(missing_ok=True)
+            sync_directory(self._directory)
+
+    def start_upload(self, fingerprint: str) -> tuple[str, int]:
+        """Returns the id and the start time of an upload, which are new unless it is resumed."""
+        path = self._directory / f"{fingerprint}.upload"
+        now = int(time.time())
+        with self._lock:
+            for other in self._directory.glob("[0-9a-f]" * len(fingerprint) + ".upload"):
+                with contextlib.suppress(FileNotFoundError):
+                    if now - other.stat().st_mtime > _MAX_UPLOAD_AGE_SECONDS:
+                        other.unlink()
+            with contextlib.suppress(FileNotFoundError, ValueError):
+                match json.loads(path.read_bytes()):
+                    case {"upload_id": str(upload_id), "started_at": int(started_at)}:
+                        return upload_id, started_at
+            upload_id = secrets.token_hex(16)
+            _write(path, json.dumps({"upload_id": upload_id, "started_at": now}), replace=True)
+            return upload_id, now
+
+    def forget_upload(self, fingerprint: str) -> None:
+        """Deletes the state of an upload, so that sending the same file starts a new upload."""
+        (self._directory / f"{fingerprint}.upload").unlink(missing_ok=True)
+
+    def _contact_files(self, device_id: str) -> dict[Path, Contact]:
+        # Other processes can add and delete contacts. An unknown id always causes a scan, because
+        # the modification time of a directory is too coarse to reveal every change.
+        version = self._directory.stat().st_mtime_ns
+        if version != self._scanned_version or device_id not in self._contacts:
+            self._scan_contacts()
+            self._scanned_version = version
+        return self._contacts.get(device_id, {})
+
+    def _scan_contacts(self) -> None:
+        self._contacts, self._invalid_contact_file = {}, None
+        for path in sorted(self._directory.glob("*.contact")):
+            try:
+                contact = Contact.parse(path.read_text("utf-8"))
+            except (ContactError, OSError, UnicodeError):
+                self._invalid_contact_file = path
+            else:
+                self._contacts.setdefault(contact.device_id, {})[path] = contact
+
+
+def sync_directory(directory: Path) -> None:
+    """Makes the creation, renaming and deletion of files in a directory durable."""
+    if os.name == "posix":
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _file_stem(device_id: str) -> str:
+    """Returns a safe file name that differs for each device id."""
+    stem = re.sub(r"[^\w+.-]|^\.", "_", device_id)
+    if stem != device_id:
+        stem += "-" + hashlib.sha256(device_id.encode()).hexdigest()[:16]
+    return stem
+
+
+def _load_or_create_secret(path: Path) -> bytes:
+    if not path.exists():
+        # If another process creates the key at the same time, both use the key that was first.
+        with contextlib.suppress(FileExistsError):
+            _write(path, secrets.token_hex(32) + "\n", replace=False)
+    digits = path.read_bytes().strip()
+    if not re.fullmatch(rb"[0-9a-fA-F]{64}", digits):
+        raise StoreError(
+            f"the key file {path} must contain 64 hexadecimal digits. Restore it from a backup."
+        )
+    return bytes.fromhex(digits.decode())
+
+
+def _write(path: Path, text: str, *, replace: bool) -> None:
+    """Writes a file with mode 0600, atomically and durably."""
+    descriptor, name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
+    temporary = Path(name)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(text.encode())
+            file.flush()
+            os.fsync(descriptor)
+        if replace:
+            temporary.replace(path)
+        else:
+            path.hardlink_to(temporary)
+    finally:
+        temporary.unlink(missing_ok=True)
+    sync_directory(path.parent)

@@ -1,0 +1,200 @@
+"""The stream of incoming messages, over a WebSocket that reconnects."""
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Mapping
+from typing import Any, Self
+
+import aiohttp
+
+from . import _relay
+from ._errors import HeliographError, RelayError
+from ._messages import Incoming, decode, parse_frame
+from ._relay import Relay, backoff, is_retryable, logger, summarize
+from ._store import Store
+
+# A message has at most 1 MiB of content, which takes 1.4 MiB in a frame.
+_MAX_FRAME_BYTES = 4 * 1024 * 1024
+# A reconnect can deliver a message whose acknowledgment is under way. By default, a mailbox holds
+# at most this many messages.
+_MAX_REMEMBERED_ACKS = 10_000
+# The backoff starts over only after a connection that lasted, so that a node which closes every
+# connection at once does not cause a tight loop.
+_STABLE_CONNECTION_SECONDS = 5.0
+# Closing is best effort, and a dead node must not delay the reconnect.
+_CLOSE_SECONDS = 1.0
+_API_KEY_CLOSE_CODES = (3000, 4401)
+_FATAL_CLOSE_CODES = {
+    1002: ("", "the relay reported a WebSocket protocol error"),
+    1003: ("", "the relay rejected the type of a WebSocket frame"),
+    1007: ("", "the relay could not parse a WebSocket frame"),
+    3003: ("device_banned", "the relay's operator has banned this device"),
+}
+
+# Priority, sequence number and message id. The id is included because a cluster that has lost its
+# quorum can assign a sequence number again.
+_Key = tuple[str, int, str]
+
+
+class MessageStream:
+    """An asynchronous iterator over a device's incoming messages. See `Client.messages`.
+
+    Canceling a wait for the next message, for example with `asyncio.timeout`, neither ends the
+    stream nor skips a message.
+    """
+
+    def __init__(self, messages: AsyncGenerator[Incoming, None]) -> None:
+        # If the app drops the stream, asyncio closes this generator and thereby the WebSocket.
+        self._messages = messages
+        self._next: asyncio.Task[Incoming | None] | None = None
+        self._lock = asyncio.Lock()
+        self._is_closed = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Incoming:
+        async with self._lock:
+            if self._is_closed:
+                raise StopAsyncIteration
+            if self._next is None:
+                self._next = asyncio.create_task(self._read(), name="heliograph-messages")
+            task = self._next
+            # Unlike awaiting the task, `wait` does not pass a cancellation on to the task.
+            await asyncio.wait([task])
+            self._next = None
+            if self._is_closed or (message := task.result()) is None:
+                raise StopAsyncIteration
+            return message
+
+    async def aclose(self) -> None:
+        """Ends the stream. Messages that it has yielded can still be acknowledged."""
+        self._is_closed = True
+        if task := self._next:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        async with self._lock:
+            await self._messages.aclose()
+
+    async def _read(self) -> Incoming | None:
+        return await anext(self._messages, None)
+
+
+class Receiver:
+    """Reads one message stream, and removes the duplicates that reconnects cause.
+
+    The socket is read only while the app waits for a message. A slow app therefore slows the relay
+    down instead of filling memory. If the relay drops the connection, the next read reconnects.
+    """
+
+    def __init__(self, relay: Relay, store: Store, heartbeat: float) -> None:
+        self._relay = relay
+        self._store = store
+        self._heartbeat = heartbeat
+        self._seen: set[_Key] = set()
+        self._acknowledged: deque[_Key] = deque()
+        self._has_registered = False
+        self._has_warned = False
+
+    async def run(self) -> AsyncGenerator[Incoming, None]:
+        """Yields messages until an error occurs that reconnecting cannot fix."""
+        delays = backoff(0.1, 2.5)
+        while not self._relay.session.closed:
+            url, connected_at, retry_after = self._relay.url, None, 0.0
+            try:
+                async with contextlib.AsyncExitStack() as stack:
+                    async with asyncio.timeout(_relay.ATTEMPT_SECONDS):
+                        api_key = await self._relay.api_key(url)
+                        socket = await self._open(url)
+                        stack.push_async_callback(_close, socket)
+                        await socket.send_json(
+                            {"type": "auth", "token": api_key, "ack": "explicit"}
+                        )
+                        while (await self._receive(socket, api_key)).get("type") != "auth_success":
+                            pass
+                    self._has_registered = self._has_warned = False
+                    connected_at = time.monotonic()
+                    while True:
+                        if message := await self._accept(await self._receive(socket, api_key)):
+                            yield message
+            except RelayError as error:
+                if not is_retryable(error):
+                    raise
+                retry_after = error.retry_after
+                self._warn(error)
+            except (aiohttp.ClientError, ConnectionError, TimeoutError) as error:
+                # Losing a connection is routine. Only a failure to connect is worth a warning.
+                if connected_at is None:
+                    self._warn(error)
+            self._relay.fail_over(url)
+            if connected_at and time.monotonic() - connected_at > _STABLE_CONNECTION_SECONDS:
+                delays = backoff(0.1, 2.5)
+            await asyncio.sleep(next(delays) + retry_after)
+
+    async def _open(self, url: str) -> aiohttp.ClientWebSocketResponse:
+        try:
+            # aiohttp sends a Ping after `heartbeat` seconds of silence, and closes the connection
+            # if nothing arrives within half that time.
+            return await self._relay.session.ws_connect(
+                url + "/ws", heartbeat=self._heartbeat, max_msg_size=_MAX_FRAME_BYTES
+            )
+        except RelayError as redirect:
+            raise ConnectionError from redirect
+
+    async def _receive(
+        self, socket: aiohttp.ClientWebSocketResponse, api_key: str
+    ) -> dict[str, Any]:
+        """Returns the next frame. Raises `ConnectionError` if the client should reconnect."""
+        received = await socket.receive()
+        if received.type is aiohttp.WSMsgType.TEXT:
+            try:
+                return parse_frame(received.data)
+            except ValueError:
+                logger.error("ignored a frame from the relay that is not a JSON object")
+                return {}
+        code = received.data if received.type is aiohttp.WSMsgType.CLOSE else None
+        if code in _FATAL_CLOSE_CODES:
+            raise RelayError(*_FATAL_CLOSE_CODES[code], code)
+        if code in _API_KEY_CLOSE_CODES:
+            if self._has_registered:
+                raise RelayError("token_invalid", "the relay rejected a new API key", code)
+            self._has_registered = True
+            self._relay.discard_api_key(api_key)
+        raise ConnectionError
+
+    async def _accept(self, frame: Mapping[str, Any]) -> Incoming | None:
+        """Decodes a frame. Returns `None` for duplicates and for frames that are not messages."""
+        if frame.get("type") not in ("message", "file", "receipt"):
+            return None
+        try:
+            key = (frame["priority"], frame["seq"], frame["message_id"])
+            if key in self._seen:
+                return None
+            acknowledge = functools.partial(self._acknowledge, key)
+            message = await asyncio.to_thread(decode, frame, self._store, acknowledge)
+        except (KeyError, TypeError, ValueError, OverflowError) as error:
+            # Only the relay sets the fields that are read here, so a sender cannot cause this.
+            raise HeliographError("the relay sent a malformed message frame") from error
+        self._seen.add(key)
+        return message
+
+    async def _acknowledge(self, key: _Key) -> None:
+        body = {"seqs": [{"priority": key[0], "seq": key[1]}]}
+        await self._relay.call("POST", "/api/v1/messages/acknowledge", body)
+        self._acknowledged.append(key)
+        if len(self._acknowledged) > _MAX_REMEMBERED_ACKS:
+            self._seen.discard(self._acknowledged.popleft())
+
+    def _warn(self, error: Exception) -> None:
+        if not self._has_warned:
+            logger.warning("message stream cannot connect, retrying: %s", summarize(error))
+            self._has_warned = True
+
+
+async def _close(socket: aiohttp.ClientWebSocketResponse) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_CLOSE_SECONDS):
+            await socket.close()
