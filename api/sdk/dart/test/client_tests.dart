@@ -45,12 +45,6 @@ Future<void> _sendToSelf(FakeRelay relay, Client client, String text) async {
   relay.deliver({'sender_id': 'me', ...relay.callsTo('send').last.body});
 }
 
-List<Object> _collect(Client client) {
-  final items = <Object>[];
-  client.messages().map(_describe).forEach(items.add).ignore();
-  return items;
-}
-
 Object _describe(Incoming item) => switch (item) {
   Message() => item.text,
   Unreadable() => item.reason,
@@ -250,10 +244,16 @@ void _streamTests() {
     final (relay, client) = await _setUp();
     await _sendToSelf(relay, client, 'a');
     relay.intercept = (call) => relay.callsTo('ws').length == 1 && call.respond(404, '');
-    final items = _collect(client);
-    await until(() => items.contains('a'));
+    expect(_describe(await client.messages().first), 'a');
+  });
+  test('stream continues after a TCP reset', () async {
+    final (relay, client) = await _setUp();
+    await _sendToSelf(relay, client, 'a');
+    relay.intercept = (call) => relay.callsTo('ws').length == 1 && call.upgradeAndReset();
+    expect(_describe(await client.messages().first), 'a');
   });
   for (final (closeCode, code, registrations) in [
+    (1002, 'protocol_error', 0),
     (3000, 'token_invalid', 1),
     (3003, 'device_banned', 0),
   ]) {

@@ -2,6 +2,7 @@
 
 import 'dart:convert';
 import 'dart:io';
+import 'dart:typed_data';
 
 import 'support.dart';
 
@@ -117,6 +118,19 @@ extension Respond on Call {
       ..statusCode = status
       ..write(body is String ? body : jsonEncode(body))
       ..close().ignore();
+    return true;
+  }
+
+  /// Accepts a WebSocket handshake, and resets the TCP connection after the first frame.
+  bool upgradeAndReset() {
+    http.response.detachSocket(writeHeaders: false).then((socket) {
+      socket.write('HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n');
+      // With an SO_LINGER time of 0, closing the socket sends a reset.
+      final soLinger = Platform.isLinux ? 13 : 0x80;
+      final noLinger = Int32List.fromList([1, 0]).buffer.asUint8List();
+      socket.setRawOption(RawSocketOption(RawSocketOption.levelSocket, soLinger, noLinger));
+      socket.listen((_) => socket.destroy());
+    });
     return true;
   }
 }

@@ -51,8 +51,10 @@ final class Connection {
   late final _frames = StreamIterator<Object?>(_webSocket);
   Future<bool>? _pendingRead;
 
-  /// The close code, after [next] has returned `null`.
-  int? get closeCode => _webSocket.closeCode;
+  /// The close code that the node sent, after [next] has returned `null`.
+  ///
+  /// After a socket error such as a TCP reset, `dart:io` makes up the code 1002 without a reason.
+  int? get closeCode => _webSocket.closeReason == null ? null : _webSocket.closeCode;
 
   /// Sends a frame.
   void send(Map<String, Object?> frame) {

@@ -20,13 +20,13 @@ final class HeliographException implements Exception {
   /// - `protocol_error`: the relay or a proxy violated the protocol.
   final String code;
 
-  /// What failed, and what to do about it.
+  /// A description of the failure and its remedy.
   final String message;
 
   /// The HTTP status, if the exception comes from a response.
   final int? status;
 
-  /// How long the relay asked the client to wait before it tries again.
+  /// The delay that the relay requested before the next attempt.
   final Duration? retryAfter;
 
   /// The message id of a failed send, or the upload id of a failed upload.
