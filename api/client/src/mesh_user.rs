@@ -278,7 +278,7 @@ impl MeshUser {
     }
 }
 
-/// Derives a key with unsalted HKDF-SHA256 (RFC 5869). See `docs/reference/messages-page.md`.
+/// Derives a key with unsalted HKDF-SHA256 (RFC 5869). See `docs/reference/mesh-http.md`.
 fn derive_key(secret: &[u8], label: &str) -> [u8; 32] {
     let mut key = [0; 32];
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(secret);
