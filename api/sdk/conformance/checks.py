@@ -161,8 +161,26 @@ async def dead_connection_is_replaced(context, language):
     await device.listen()
     await peer.send(device, b"before")
     await device.wait_for(data=b"before")
+    await wait_until(device.network.websockets, "a WebSocket")
     for connection in device.network.websockets():
         connection.is_frozen = True
+    await peer.send(device, b"after")
+    await device.wait_for(data=b"after")
+    require(device.messages_from(peer) == [b"before", b"after"], "a message was repeated")
+
+
+async def stream_continues_after_a_node_shuts_down(context, language):
+    device, peer = await context.start(language, "cli")
+    await device.listen()
+    await peer.send(device, b"before")
+    await device.wait_for(data=b"before")
+    frames = [
+        {"type": "added_in_a_later_release"},
+        {"type": "skipped", "priority": "low", "from": 1, "to": 2, "reason": "expired"},
+        {"type": "resume", "url": "ws://127.0.0.1:1/ws", "ticket": "unusable", "expires_in": 30},
+    ]
+    for connection in device.network.websockets():
+        connection.close_websocket(frames, 1012)
     await peer.send(device, b"after")
     await device.wait_for(data=b"after")
     require(device.messages_from(peer) == [b"before", b"after"], "a message was repeated")
@@ -299,6 +317,7 @@ SINGLE_SDK_CHECKS = [
     revoked_api_key_is_renewed,
     only_unacknowledged_messages_return_after_a_restart,
     dead_connection_is_replaced,
+    stream_continues_after_a_node_shuts_down,
     forged_messages_are_unreadable,
     forged_files_are_rejected,
     upload_resumes,

@@ -38,10 +38,18 @@ class Request:
 @dataclass(eq=False)
 class Connection:
     node: int
+    device_writer: asyncio.StreamWriter
     request: Request | None = None
     is_websocket: bool = False
     # A frozen connection stays open and discards everything, like one to a node without power.
     is_frozen: bool = False
+
+    def close_websocket(self, frames, code):
+        """Sends short JSON frames and a close frame to the device, in the name of the node."""
+        texts = [(0x81, json.dumps(frame).encode()) for frame in frames]
+        for opcode, payload in [*texts, (0x88, code.to_bytes(2))]:
+            self.device_writer.write(bytes([opcode, len(payload)]) + payload)
+        self.device_writer.close()
 
 
 class Network:
@@ -87,11 +95,11 @@ class Network:
             if self.only_node not in (None, node):
                 return
             node_reader, node_writer = await asyncio.open_connection("127.0.0.1", port)
-            connection = Connection(node)
+            connection = Connection(node, writer)
             self.connections.add(connection)
             directions = [
-                asyncio.create_task(self._to_node(connection, reader, node_writer, writer)),
-                asyncio.create_task(self._to_device(connection, node_reader, writer)),
+                asyncio.create_task(self._to_node(connection, reader, node_writer)),
+                asyncio.create_task(self._to_device(connection, node_reader)),
             ]
             try:
                 await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
@@ -101,7 +109,7 @@ class Network:
                 for direction in directions:
                     direction.cancel()
 
-    async def _to_node(self, connection, reader, node_writer, device_writer):
+    async def _to_node(self, connection, reader, node_writer):
         with contextlib.suppress(OSError, asyncio.IncompleteReadError):
             while not connection.is_websocket:
                 request, raw = await read_request(connection.node, reader)
@@ -110,7 +118,7 @@ class Network:
                     self.api_key = request.headers["authorization"].split()[-1]
                 self.hook(request)
                 if request.response:
-                    device_writer.write(request.response)
+                    connection.device_writer.write(request.response)
                     return
                 connection.request = request
                 connection.is_websocket = "upgrade" in request.headers
@@ -120,7 +128,7 @@ class Network:
                 if not connection.is_frozen:
                     node_writer.write(data)
 
-    async def _to_device(self, connection, node_reader, writer):
+    async def _to_device(self, connection, node_reader):
         with contextlib.suppress(OSError):
             while data := await node_reader.read(READ_BYTES):
                 request = connection.request
@@ -128,8 +136,8 @@ class Network:
                     return
                 if request.fault == "hold response" or connection.is_frozen:
                     continue
-                writer.write(data)
-                await writer.drain()
+                connection.device_writer.write(data)
+                await connection.device_writer.drain()
                 if "/files/" in request.path and not request.body:
                     self.downloaded += len(data)
                     if self.downloaded >= self.cut_download_at:
