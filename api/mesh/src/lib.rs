@@ -55,7 +55,7 @@ mod auth;
 mod billing;
 mod blocks;
 mod cluster;
-mod codes;
+pub mod codes;
 mod config;
 mod frontend;
 #[cfg(any(test, fuzzing))]

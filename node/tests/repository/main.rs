@@ -5,6 +5,7 @@
 mod alerts;
 mod dependencies;
 mod document_paths;
+mod error_reference;
 mod feature_unification;
 mod helm_chart;
 mod helm_template;

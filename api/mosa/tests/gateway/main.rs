@@ -31,12 +31,3 @@ mod socket_close;
 mod sse;
 mod support;
 mod websocket_reference;
-
-/// The MOSA HTTP reference documents every error code that a client can receive.
-#[test]
-fn reference_documents_every_error_code() {
-    let reference = include_str!("../../../../docs/reference/mosa-http.md");
-    for code in heliograph_server::codes::ALL.iter().chain(heliograph_mosa::codes::ALL) {
-        assert!(reference.contains(&format!("`{}`", code.as_str())), "{}", code.as_str());
-    }
-}
