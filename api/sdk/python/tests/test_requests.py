@@ -27,6 +27,11 @@ async def test_failed_send_repeats_same_bytes_on_next_node(
     assert relay.nodes("send") == [0, 1, 1]
 
 
+async def test_largest_message_is_sent_without_warning(relay: FakeRelay, alice: Client) -> None:
+    await alice.send("bob", bytes(1024 * 1024 - 52))
+    assert relay.nodes("send") == [0]
+
+
 async def test_retry_after_is_respected(relay: FakeRelay, alice: Client) -> None:
     relay.faults["send"].append(problem(429, "rate_limited", retry_after=1))
     started = time.monotonic()

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import contextlib
+import io
 import ipaddress
 import json
 import logging
@@ -206,7 +207,9 @@ class Relay:
             headers["Authorization"] = f"Bearer {api_key}"
         if data is not None:
             headers["Content-Type"] = "application/json"
-        async with self.session.request(method, url, data=data, headers=headers) as response:
+        # aiohttp warns about large bodies unless it can read them in parts.
+        payload = None if data is None else io.BytesIO(data)
+        async with self.session.request(method, url, data=payload, headers=headers) as response:
             body = bytearray()
             async for part in response.content.iter_any():
                 body += part
