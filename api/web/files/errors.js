@@ -3,7 +3,7 @@
 
 import { translate } from "./i18n.js";
 
-// The error codes from docs/reference/mosa-http.md that a correct client can receive.
+// The error codes from docs/reference/errors.md that a correct client can receive.
 const MESSAGES_BY_CODE = [
   [
     translate("error_unavailable"),
