@@ -1,18 +1,23 @@
 # Values marked "Initial" take effect only when the cluster is first formed. `helm upgrade` does not
 # change them in an existing cluster. Nodes report a value that is set here but not in force as
-# configuration drift, with the command that fixes it. See docs/operations.md, Configuration drift.
+# configuration drift, with the command that fixes it. See docs/guides/configuration.md.
+#
+# docs/reference/chart-values.md is generated from the comments in this file.
 
 # The container image, built from helm/Dockerfile.
 image:
+  # Repository of the image, including the registry.
   repository: heliograph
-  # Defaults to the chart's appVersion.
+  # Tag of the image. Defaults to the chart's appVersion.
   tag: ""
+  # When Kubernetes pulls the image.
   pullPolicy: IfNotPresent
+# Secrets for pulling the image from a private registry, for example [{ name: registry }].
 imagePullSecrets: []
 
 # Number of nodes. Each node is a pod with its own volume. After the cluster is formed, a new node
 # needs a join token, and a node must be removed from the cluster before you scale down. See
-# docs/operations.md, Kubernetes.
+# docs/guides/kubernetes.md.
 nodes: 3
 # Ids of the nodes that you removed with `heliograph cluster remove`, for example [4, 5]. The chart
 # rejects a lower `nodes` value unless every pod that it would delete is listed here.
@@ -34,12 +39,14 @@ zones: []
 # created.
 clusterId: ""
 
+# The certificates that nodes use for each other and for clients.
 tls:
   # Secret with the files that `heliograph init-tls` created: cluster-ca.crt, client-ca.crt and, for
   # each node N, node-N.crt, node-N.key, node-N-https.crt and node-N-https.key. See
-  # docs/operations.md, Kubernetes.
+  # docs/guides/kubernetes.md.
   secretName: heliograph-tls
 
+# Settings for clients and their connections.
 client:
   # Initial. Registration policy for new devices: open (if empty), signed, invite or closed. In an
   # existing cluster, run `heliograph cluster set registration`.
@@ -76,6 +83,7 @@ acme:
 
 # Information about the operator, shown in the web app.
 operator:
+  # Name shown in the web app instead of "Heliograph".
   name: ""
   # An email address, or the URL of a contact page.
   contact: ""
@@ -89,7 +97,8 @@ operator:
 
 # Push notifications, which wake sleeping devices.
 push:
-  # Initial. true (if null) or false. In an existing cluster, run `heliograph cluster set push`.
+  # Initial. Whether push notifications are sent: true (if null) or false. In an existing cluster,
+  # run `heliograph cluster set push`.
   enabled: null
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
@@ -99,24 +108,28 @@ push:
 
 # STUN and TURN servers that let calls traverse NAT.
 calls:
-  # Initial. A list such as [stun:turn.example.org:3478]. In an existing cluster, run
+  # Initial. STUN servers, such as [stun:turn.example.org:3478]. In an existing cluster, run
   # `heliograph cluster set stun-urls`.
   stunUrls: null
-  # Initial. A list such as [turn:turn.example.org:3478]. In an existing cluster, run
+  # Initial. TURN servers, such as [turn:turn.example.org:3478]. In an existing cluster, run
   # `heliograph cluster set turn-urls`.
   turnUrls: null
   # Secret whose key `turn-secret` is shared with the TURN servers. Required with turnUrls.
   turnSecretName: ""
 
-# The Meshtastic frontend, which lets web users send messages to radios. See docs/operations.md,
-# Radios.
+# The Meshtastic frontend, which lets web users send messages to radios. See
+# docs/guides/meshtastic.md.
 mesh:
+  # Enables the Meshtastic frontend and its Service.
   enabled: false
   # The Service for MQTT connections from gateway radios. Connections from private addresses may
   # use plaintext instead of TLS.
   service:
+    # Type of the Service.
     type: ClusterIP
+    # Port of the Service.
     port: 8883
+    # Annotations of the Service.
     annotations: {}
   # Name of the mesh's primary channel, as configured on the radios.
   channel: LongFast
@@ -141,17 +154,20 @@ mesh:
   # [{ issuer: https://id.example.org, audience: heliograph, jwksUrl: https://id.example.org/jwks }]
   # For HS256 tokens, replace jwksUrl with secretName: a Secret with the key `secret`.
   issuers: []
+  # Payments for plans.
   billing:
     # URL of the BTCPay server that handles payments for plans, for example https://pay.example.org.
     url: ""
     # The BTCPay store id.
     store: ""
+    # Currency of the prices in mesh.plans.
     currency: USD
     # Secret with the keys `api-key` and `webhook-secret`. Required with url.
     secretName: ""
 
 # The Mosaic frontend, which stores and serves signed records. See docs/reference/mosaic.md.
 mosaic:
+  # Enables the Mosaic frontend and its Service.
   enabled: false
   # The Mosaic roles that the cluster provides.
   roles: ["outbox", "inbox", "encryption"]
@@ -167,13 +183,17 @@ mosaic:
   dhtBootstrapNodes: []
   # Disk usage, in percent, at which Mosaic begins to reject new data.
   diskShare: 60
-  # Quota and retention for anonymous blobs and author-only records.
+  # Quota for all anonymous blobs and author-only records.
   anonymousSize: 1GiB
+  # Time after which anonymous blobs and author-only records expire.
   anonymousRetention: 30days
   # The Service for Mosaic clients, over QUIC and TCP.
   service:
+    # Type of the Service.
     type: ClusterIP
+    # Port of the Service.
     port: 1320
+    # Annotations of the Service.
     annotations: {}
 
 # The admin API, used by the web console and by commands such as `heliograph cluster status`.
@@ -181,13 +201,15 @@ admin:
   # Secret whose key `token` holds the admin token, at least 32 characters long. The admin API is
   # disabled if this is empty.
   secretName: ""
+  # The Service for the admin API.
   service:
     # Expose the admin API to other pods over HTTPS. If false, it listens on loopback without TLS,
     # and you reach it with `kubectl exec` or `kubectl port-forward`.
     enabled: false
+    # Port of the Service.
     port: 7401
 
-# Scheduled backups of the running cluster. See docs/operations.md, Backup and restore.
+# Scheduled backups of the running cluster. See docs/guides/backup.md.
 backup:
   # Cron schedule, usually in UTC, for example "30 2 * * *". Backups are disabled if this is empty.
   # Requires admin.service.enabled. If client.tlsSecretName is set, that Secret must contain
@@ -204,7 +226,7 @@ backup:
   # object store must not have access to it.
   keysClaimName: ""
 
-# Restores a backup into a new cluster during `helm install`. See docs/operations.md, Kubernetes.
+# Restores a backup into a new cluster during `helm install`. See docs/guides/kubernetes.md.
 restore:
   # The backup to restore: s3://bucket/folder/time, or a directory on the volume in claimName. Clear
   # this value as soon as all pods are ready.
@@ -217,11 +239,14 @@ restore:
   # user 10001.
   claimName: ""
 
+# Logging of the nodes.
 log:
+  # Log filter: error, warn, info, debug or trace, optionally per module.
   level: info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api::management=off,openraft::core::heartbeat=off
+  # Format of the log lines.
   format: json
 
-# OpenTelemetry tracing of individual messages. See docs/operations.md, Traces.
+# OpenTelemetry tracing of individual messages. See docs/guides/monitoring.md.
 traces:
   # URL of an OTLP/HTTP collector. Tracing is disabled if this is empty.
   collectorUrl: ""
@@ -230,14 +255,18 @@ traces:
 
 # The Service for HTTPS and WebSocket clients.
 service:
+  # Type of the Service.
   type: ClusterIP
+  # Port of the Service.
   port: 8443
+  # Annotations of the Service.
   annotations: {}
 
 # An Ingress for the host in client.publicUrl. The controller must connect to the nodes over HTTPS.
 ingress:
+  # Creates the Ingress.
   enabled: false
-  # Defaults to the Kubernetes cluster's default ingress class.
+  # Ingress class. Defaults to the Kubernetes cluster's default class.
   className: ""
   # Secret with the certificate that the Ingress serves to clients.
   tlsSecretName: ""
@@ -247,6 +276,7 @@ ingress:
 
 # Gateway API routes for clients, radios and Mosaic, attached to an existing Gateway.
 gateway:
+  # Creates the routes.
   enabled: false
   # Name of the Gateway.
   name: ""
@@ -254,7 +284,7 @@ gateway:
   namespace: ""
   # With HTTPRoute, the Gateway terminates TLS and connects to the nodes over HTTPS. With TLSRoute,
   # it passes TLS through, and clients see the nodes' certificate. All clients then have the
-  # Gateway's IP address and share its per-address limits. See docs/operations.md, Kubernetes.
+  # Gateway's IP address and share its per-address limits. See docs/guides/kubernetes.md.
   kind: HTTPRoute
   # For HTTPRoute: a ConfigMap whose key `ca.crt` holds the client-ca.crt from `init-tls`. If this
   # is empty, the nodes' certificate must be signed by a public CA.
@@ -262,7 +292,7 @@ gateway:
 
 # A NetworkPolicy that restricts the peer, health and admin ports. Client ports stay open to all.
 networkPolicy:
-  # Requires a network plugin that enforces NetworkPolicies.
+  # Creates the NetworkPolicy, which requires a network plugin that enforces it.
   enabled: false
   # Labels of the namespace that may read health checks and metrics, for example
   # { kubernetes.io/metadata.name: monitoring }. Defaults to the release's namespace.
@@ -274,14 +304,15 @@ networkPolicy:
 # DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# Volumes are kept when a pod is deleted or the release is uninstalled. Delete them manually.
+# The nodes' data volumes. They are kept when a pod is deleted or the release is uninstalled.
 persistence:
-  # Size of new volumes. To expand existing volumes, see docs/operations.md, Kubernetes.
+  # Size of new volumes. To expand existing volumes, see docs/guides/kubernetes.md.
   size: 50Gi
-  # Defaults to the Kubernetes cluster's default storage class. Local disks work best, because
-  # Heliograph replicates the data itself.
+  # Storage class. Defaults to the Kubernetes cluster's default class. Local disks work best,
+  # because Heliograph replicates the data itself.
   storageClass: ""
 
+# CPU and memory for each node. See docs/design/capacity.md.
 resources:
   requests:
     cpu: "1"
@@ -299,33 +330,45 @@ shutdownTimeoutSeconds: 20
 # Whether running each pod on a different host is "required" or only "preferred". Pods are also
 # spread across zones if the hosts have a zone label.
 hostAntiAffinity: required
+# Labels that a host must have to run the pods.
 nodeSelector: {}
+# Tolerations of the pods.
 tolerations: []
+# Priority class of the pods.
 priorityClassName: ""
+# Additional annotations of the pods.
 podAnnotations: {}
 # Additional environment variables for the nodes. Use them to set any configuration key, including
 # keys without a chart value, for example { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }.
 # All `limits` keys are initial values.
 extraEnv: []
 
+# The ServiceAccount that the pods run as.
 serviceAccount:
   # Name of an existing ServiceAccount. If this is empty, the chart creates one without permissions.
   name: ""
 
+# A ServiceMonitor, with which Prometheus scrapes the nodes.
 serviceMonitor:
-  # Requires the Prometheus Operator.
+  # Creates the ServiceMonitor, which requires the Prometheus Operator.
   enabled: false
+  # Time between scrapes.
   interval: 15s
+  # Additional labels of the ServiceMonitor.
   labels: {}
 
+# Prometheus alert rules. Each alert has a runbook, listed in docs/runbooks/README.md.
 alerts:
   # Creates a PrometheusRule, which requires the Prometheus Operator. Without the operator, load the
   # rule files in `alerts/` into Prometheus.
   enabled: false
+  # Additional labels of the PrometheusRule.
   labels: {}
 
+# Grafana dashboards.
 dashboards:
-  # Creates ConfigMaps with these labels for Grafana's dashboard sidecar. Without the sidecar,
+  # Creates ConfigMaps for Grafana's dashboard sidecar. Without the sidecar,
   # import the files in `dashboards/`.
   enabled: false
+  # Labels by which Grafana's sidecar finds the ConfigMaps.
   labels: { grafana_dashboard: "1" }

@@ -1,6 +1,6 @@
 //! Exit codes and fatal errors.
 //!
-//! The exit codes are documented in `docs/operations.md`. A test compares that table with
+//! The exit codes are documented in `docs/reference/cli.md`. A test compares that table with
 //! [`ExitReason`].
 
 use std::{fmt, process::ExitCode};
@@ -124,9 +124,11 @@ mod tests {
 
     #[test]
     fn exit_codes_match_documentation() {
-        let documented: Vec<u8> = include_str!("../../docs/operations.md")
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        let documented: Vec<u8> = page
             .lines()
-            .skip_while(|line| !line.starts_with("| code |"))
+            .skip_while(|line| !line.starts_with("| Code |"))
             .skip(2)
             .map_while(|line| line.strip_prefix("| ")?.split(' ').next()?.parse().ok())
             .collect();

@@ -12,7 +12,7 @@ const RENEW_STEPS = [
   { instruction: "Copy the new certificates to each node, and reload it:", command: "systemctl reload heliograph" },
 ];
 const REPLACE_CA_STEP = {
-  instruction: "Follow the three steps under “Certificates” in docs/operations.md. The first step is:",
+  instruction: "Replace the CAs as described in docs/guides/certificates.md. The first step is:",
   command: "heliograph init-tls --dir tls --rotate-ca",
 };
 // For each kind of certificate: how many days before expiry it is reported, and how to renew it.

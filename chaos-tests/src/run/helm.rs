@@ -1,5 +1,5 @@
 //! Tests common operations on the Helm chart under traffic, using the commands in
-//! `docs/operations.md`.
+//! `docs/guides/kubernetes.md`.
 //!
 //! The test installs a cluster, changes a setting, kills a container, and scales to 5 nodes and
 //! back to 3. It then deletes the cluster and restores it from a backup.

@@ -1,4 +1,4 @@
-# Prometheus alerts for nodes and replication. Each alert has a runbook in docs/runbooks.md.
+# Prometheus alerts for nodes and replication. Each alert has a runbook in docs/runbooks/.
 #
 # Severities: `critical` should page an operator, `warning` can wait until the morning, and `info`
 # is not urgent. One Prometheus may monitor several clusters. Each cluster must be a `job` whose
@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Some shards have no leader, so their mailboxes cannot accept or deliver messages
-          runbook: docs/runbooks.md#heliographshardswithoutleader
+          runbook: docs/runbooks/HeliographShardsWithoutLeader.md
           action: >-
             Run `heliograph cluster status`, and restart the missing nodes with their original
             disks.
@@ -28,7 +28,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A Raft group has lost the majority of its voters and accepts nothing
-          runbook: docs/runbooks.md#heliographquorumlost
+          runbook: docs/runbooks/HeliographQuorumLost.md
           action: Run `heliograph cluster status` and bring back the nodes that it names.
       # An unscheduled pod has no scrape target, so the second term uses the other nodes' report.
       - alert: HeliographNodeDown
@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node has been down for 10 minutes
-          runbook: docs/runbooks.md#heliographnodedown
+          runbook: docs/runbooks/HeliographNodeDown.md
           action: >-
             Restart the node with its original disk. Until then, the cluster tolerates one failure
             fewer.
@@ -49,7 +49,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is running but has not been ready for 20 minutes
-          runbook: docs/runbooks.md#heliographnodenotready
+          runbook: docs/runbooks/HeliographNodeNotReady.md
           action: >-
             Read the reason from the node's `/readyz`. If the node is drained, run `heliograph
             cluster undrain`.
@@ -60,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A value in a node's configuration is not in effect in the cluster
-          runbook: docs/runbooks.md#heliographconfigdrift
+          runbook: docs/runbooks/HeliographConfigDrift.md
           action: Run `heliograph doctor` on the node. It lists each value with its fix.
       # A node in a crash loop may never run long enough for the alerts above to fire.
       - alert: HeliographNodeRestartLoop
@@ -68,7 +68,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node has restarted more than 5 times in 1 hour
-          runbook: docs/runbooks.md#heliographnoderestartloop
+          runbook: docs/runbooks/HeliographNodeRestartLoop.md
           action: Read the last log lines before each exit.
       # Every node should be connected to every other node. Nodes that Prometheus cannot scrape are
       # not counted, because HeliographNodeDown covers them.
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Some running nodes are not connected to each other
-          runbook: docs/runbooks.md#heliographpeersdisconnected
+          runbook: docs/runbooks/HeliographPeersDisconnected.md
           action: >-
             Check UDP and TCP port 7400 between the nodes, and check their certificates. The logs
             name the unreachable peer and the error.
@@ -92,7 +92,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Shard leaders have been changing frequently for 30 minutes
-          runbook: docs/runbooks.md#heliographfrequentelections
+          runbook: docs/runbooks/HeliographFrequentElections.md
           action: >-
             Run `heliograph cluster status` to find an unstable node, an unstable link or an
             overloaded machine.
@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Replicas have been moving continuously for 6 hours
-          runbook: docs/runbooks.md#heliographrebalancestalled
+          runbook: docs/runbooks/HeliographRebalanceStalled.md
           action: >-
             Run `heliograph cluster status` to see the progress. If there is none, check the
             destination node.
@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is not applying changes to the cluster metadata
-          runbook: docs/runbooks.md#heliographmetadatalag
+          runbook: docs/runbooks/HeliographMetadataLag.md
           action: Wait until all other nodes are ready, then restart this node.
       # Critical, because the cluster follows a wrong clock after 24 hours and then deletes data.
       - alert: HeliographClockJump
@@ -121,7 +121,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The wall clock differs from the cluster's date by more than 1 hour
-          runbook: docs/runbooks.md#heliographclockjump
+          runbook: docs/runbooks/HeliographClockJump.md
           action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
       # Low disk space has its own alert.
       - alert: HeliographDeadLetters
@@ -130,7 +130,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Messages between entities keep failing and were dead-lettered
-          runbook: docs/runbooks.md#heliographdeadletters
+          runbook: docs/runbooks/HeliographDeadLetters.md
           action: Run `heliograph cluster dead-letters list` to list them, then retry or drop them.
       # Only backups with `--into` set this metric, because a one-off backup implies no schedule.
       - alert: HeliographBackupMissing
@@ -139,7 +139,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The last backup is more than 2 days old
-          runbook: docs/runbooks.md#heliographbackupmissing
+          runbook: docs/runbooks/HeliographBackupMissing.md
           action: Create a backup now, and find out why the scheduled backups failed.
       # Client certificates are excluded, because ACME certificates are short-lived and often have
       # less than 30 days left. Client certificates from `init-tls` expire together with the node
@@ -150,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node certificate or the cluster CA expires within 30 days
-          runbook: docs/runbooks.md#heliographcertificateexpiring
+          runbook: docs/runbooks/HeliographCertificateExpiring.md
           action: Renew it with `heliograph init-tls`. Renewal does not close any connection.
       - alert: HeliographCertificateExpiryImminent
         expr: heliograph_node_certificate_expiry_time_seconds - time() < 7 * 86400
@@ -158,5 +158,5 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A certificate expires within 7 days, after which new connections will fail
-          runbook: docs/runbooks.md#heliographcertificateexpiryimminent
+          runbook: docs/runbooks/HeliographCertificateExpiryImminent.md
           action: Renew it today. If it is an ACME certificate, the log shows why renewal fails.

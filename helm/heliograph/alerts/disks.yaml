@@ -1,4 +1,4 @@
-# Prometheus alerts for disks. Each alert has a runbook in docs/runbooks.md.
+# Prometheus alerts for disks. Each alert has a runbook in docs/runbooks/.
 groups:
   - name: heliograph-disks
     rules:
@@ -9,7 +9,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node's disk failed, and other nodes took over its work
-          runbook: docs/runbooks.md#heliographdiskfailed
+          runbook: docs/runbooks/HeliographDiskFailed.md
           action: >-
             Check `dmesg`, the free space and whether the volume is writable. The node recovers
             automatically once the disk works.
@@ -19,7 +19,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node's disk stopped completing syncs, and other nodes took over its work
-          runbook: docs/runbooks.md#heliographdiskstalled
+          runbook: docs/runbooks/HeliographDiskStalled.md
           action: Check the volume and the kernel log. Do not stop any other node meanwhile.
       # All nodes store about the same amount. If one is low on space, the others soon will be, and
       # the cluster then rejects all messages.
@@ -29,7 +29,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A node is low on disk space, so it rejects new messages and leads no shards
-          runbook: docs/runbooks.md#heliographdiskspacelow
+          runbook: docs/runbooks/HeliographDiskSpaceLow.md
           action: Enlarge the volume or free some space. The node recovers automatically.
       # Below 1.5 GiB (3 times `storage.min-free-disk`), a node rejects large messages. The 1-day
       # window averages out the daily cycle, and the 1-hour window detects a disk that is filling
@@ -43,7 +43,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is predicted to run low on disk space within 3 days
-          runbook: docs/runbooks.md#heliographdiskfillingup
+          runbook: docs/runbooks/HeliographDiskFillingUp.md
           action: >-
             Enlarge the volumes of all nodes, or find the largest mailboxes with `heliograph devices
             list`.
@@ -57,7 +57,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node found corrupt data on its disk and repairs it from other replicas
-          runbook: docs/runbooks.md#heliographdiskcorruption
+          runbook: docs/runbooks/HeliographDiskCorruption.md
           action: Replace the disk soon, because corruption tends to recur.
       # Re-seeding can finish between two scrapes, so the counter keeps the alert active for an hour.
       - alert: HeliographDiskRollback
@@ -69,14 +69,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node started from an older copy of its data directory
-          runbook: docs/runbooks.md#heliographdiskrollback
+          runbook: docs/runbooks/HeliographDiskRollback.md
           action: Keep all other nodes running until it is re-seeded, and do not restore any of them.
       - alert: HeliographReplicaDiverged
         expr: heliograph_cluster_alarms{kind="replica-diverged"} > 0
         labels: {severity: critical}
         annotations:
           summary: A replica diverged from the majority, and accepted messages may be missing
-          runbook: docs/runbooks.md#heliographreplicadiverged
+          runbook: docs/runbooks/HeliographReplicaDiverged.md
           action: Keep that node's disk, and run `heliograph cluster salvage` for the node.
       # A sync takes about 1 ms on a fast disk and 30 ms on a slow one. Every message waits for a
       # sync.
@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 10% of a node's log syncs take longer than 250 ms
-          runbook: docs/runbooks.md#heliographdiskslow
+          runbook: docs/runbooks/HeliographDiskSlow.md
           action: >-
             Find out what else uses the disk. Meanwhile, `heliograph cluster drain` moves leadership
             to other nodes.
@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node is missing files or large messages and cannot fetch them from other replicas
-          runbook: docs/runbooks.md#heliographblobsmissing
+          runbook: docs/runbooks/HeliographBlobsMissing.md
           action: >-
             Run `heliograph cluster status`, and restart the missing nodes with their original
             disks.
@@ -113,7 +113,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Every copy of a large message or file is lost
-          runbook: docs/runbooks.md#heliographblobslost
+          runbook: docs/runbooks/HeliographBlobsLost.md
           action: >-
             Copy the files back from a backup, or run
             `heliograph cluster accept-blob-loss --yes-lose-data`.
@@ -124,5 +124,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An old storage key has not been destroyed, so deleted data can still be recovered from a disk
-          runbook: docs/runbooks.md#heliographkeyrotationoverdue
+          runbook: docs/runbooks/HeliographKeyRotationOverdue.md
           action: Read the node's log to find the group or disk that blocks key rotation.

@@ -1,4 +1,4 @@
-# Prometheus alerts for the Meshtastic gateway. Each alert has a runbook in docs/runbooks.md.
+# Prometheus alerts for the Meshtastic gateway. Each alert has a runbook in docs/runbooks/.
 groups:
   - name: heliograph-mesh
     rules:
@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No gateway radio is connected, so no message can reach the mesh
-          runbook: docs/runbooks.md#heliographmeshnogateway
+          runbook: docs/runbooks/HeliographMeshNoGateway.md
           action: >-
             Check the radios' power and network. `heliograph mesh gateway list` shows when each one
             last connected.
@@ -18,7 +18,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A message has been queued at a gateway for more than 1 hour
-          runbook: docs/runbooks.md#heliographmeshqueuedelayed
+          runbook: docs/runbooks/HeliographMeshQueueDelayed.md
           action: >-
             Run `heliograph mesh gateway list` to find the gateway that is offline, paused or
             overloaded. After 1 day, queued messages fail and are refunded.
@@ -28,7 +28,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Gateways transmit more than 8% of the time, close to the European limit of 10%
-          runbook: docs/runbooks.md#heliographmeshairtimeexhausted
+          runbook: docs/runbooks/HeliographMeshAirtimeExhausted.md
           action: >-
             Radios silently drop packets above the limit. Add a gateway, or lower the message quotas
             in `mesh.plans`.
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An order was underpaid or paid late
-          runbook: docs/runbooks.md#heliographmeshirregularorders
+          runbook: docs/runbooks/HeliographMeshIrregularOrders.md
           action: >-
             Run `heliograph mesh orders` and contact the customer. In BTCPay, mark the invoice as
             settled to grant the plan, or as invalid after a refund.
@@ -50,7 +50,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: More than 50% of webhook deliveries fail
-          runbook: docs/runbooks.md#heliographmeshwebhooksfailing
+          runbook: docs/runbooks/HeliographMeshWebhooksFailing.md
           action: >-
             If all webhooks fail, check that the nodes can reach the internet. Deliveries are
             retried for 3 days.

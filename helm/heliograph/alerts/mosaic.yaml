@@ -1,4 +1,4 @@
-# Prometheus alerts for the Mosaic server. Each alert has a runbook in docs/runbooks.md.
+# Prometheus alerts for the Mosaic server. Each alert has a runbook in docs/runbooks/.
 groups:
   - name: heliograph-mosaic
     rules:
@@ -10,7 +10,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 5% of Mosaic submissions fail with a server error
-          runbook: docs/runbooks.md#heliographmosaicsubmissionsfailing
+          runbook: docs/runbooks/HeliographMosaicSubmissionsFailing.md
           action: Run `heliograph cluster status`. Clients retry failed submissions.
       - alert: HeliographMosaicStorageFull
         expr: heliograph_cluster_alarms{kind="mosaic-storage-full"} > 0
@@ -18,5 +18,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Mosaic has used its share of the disk and rejects new data
-          runbook: docs/runbooks.md#heliographmosaicstoragefull
+          runbook: docs/runbooks/HeliographMosaicStorageFull.md
           action: "Add disk space, or free some with `heliograph mosaic usage` and `heliograph mosaic prune`."

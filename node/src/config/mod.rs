@@ -83,24 +83,24 @@ pub(crate) struct Config {
     #[serde(default)]
     pub(crate) metrics: MetricsSection,
     /// Settings for obtaining the client listener's certificate with ACME. See
-    /// [Certificates](../operations.md#certificates).
+    /// [Certificates](../guides/certificates.md).
     #[serde(default)]
     pub(crate) acme: AcmeSection,
     /// The STUN and TURN servers that help devices behind NAT to make audio and video calls. See
-    /// [Calls](../operations.md#calls).
+    /// [Calls](../guides/push-and-calls.md#calls).
     #[serde(default)]
     pub(crate) calls: CallsSection,
     /// Settings for push notifications, which wake sleeping devices.
     #[serde(default)]
     pub(crate) push: PushSection,
-    /// Settings for the Meshtastic frontend. See [Radios](../operations.md#radios).
+    /// Settings for the Meshtastic frontend. See [Radios](../guides/meshtastic.md).
     #[serde(default)]
     pub(crate) mesh: MeshSection,
     /// Settings for the [Mosaic frontend](./mosaic.md).
     #[serde(default)]
     pub(crate) mosaic: MosaicSection,
     /// The limits for clients with which a new cluster starts. After the cluster is formed, it uses
-    /// its own stored settings. See [Limits](../operations.md#limits).
+    /// its own stored settings. See [Limits](../guides/abuse.md).
     #[serde(default)]
     pub(crate) limits: LimitsSection,
     /// Settings for on-disk storage.
@@ -264,7 +264,7 @@ pub(crate) struct ClientSection {
     /// one.
     pub(crate) registration_signature_texts: Vec<String>,
     /// The public URL of the cluster, such as `https://relay.example.org`, shared by all nodes. If
-    /// unset, the node uses the URL that the client requested. See [Proxies](../proxies.md).
+    /// unset, the node uses the URL that the client requested. See [Proxies](../guides/proxies.md).
     pub(crate) public_url: Option<String>,
     /// The WebSocket URL at which clients reach this node directly, such as
     /// `wss://relay-1.example.org/ws`. If each node has one, a node that shuts down redirects its

@@ -29,8 +29,8 @@ case, with `__` for each dot and `_` for each dash. Write a list as `[a, b]`.
 A key that is marked as a **cluster setting** only sets the value with which a new cluster starts.
 Change it later with `heliograph cluster set`, or with `POST /admin/v1/settings`. The
 admin API takes only raw values: `true` or `false`, numbers in the stated unit, and JSON arrays. A
-node reports [configuration drift](../operations.md#configuration-drift) if its file disagrees with
-the cluster.
+node reports [configuration drift](../guides/configuration.md#configuration-drift) if its file
+disagrees with the cluster.
 
 `heliograph config schema` prints the [JSON Schema](configuration.schema.json) of the file, which
 editors can use for completion. To validate a file completely, run

@@ -37,7 +37,7 @@ const NOT_ISSUED_MESSAGE: &str = "The node has no certificate from the ACME cert
     clients cannot connect. Search the logs of all nodes for `failed to obtain ACME certificate`, and check that \
     `acme.names` resolve to the cluster.";
 const EXPIRED_MESSAGE: &str = "The client certificate has expired, so clients cannot connect. Check the \
-    node's clock and renew the certificate: see docs/operations.md, Certificates.";
+    node's clock and renew the certificate: see docs/guides/certificates.md.";
 
 /// Returns the kind and path of each certificate file that the node uses.
 pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
@@ -166,7 +166,7 @@ impl CertificateMonitor {
                 Some(remaining) => tracing::warn!(
                     certificate = %kind,
                     days = remaining / SECS_PER_DAY,
-                    "certificate expires soon, renew it (see docs/operations.md, Certificates)"
+                    "certificate expires soon, renew it (see docs/guides/certificates.md)"
                 ),
                 None => tracing::error!(
                     certificate = %kind,

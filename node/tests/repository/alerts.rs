@@ -3,16 +3,33 @@
 //! They may use only documented metrics. Every alert must have a runbook and must fire when
 //! expected.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    process::Command,
+};
 
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
-const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
+const RUNBOOK_INDEX: &str = include_str!("../../../docs/runbooks/README.md");
+const BOOK_CONTENTS: &str = include_str!("../../../docs/SUMMARY.md");
 
 /// Returns the concatenated contents of all files in a folder of the chart.
 fn read_chart_files(folder: &str) -> String {
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("helm/heliograph");
     let entries = fs::read_dir(chart.join(folder)).unwrap();
     entries.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap()).collect()
+}
+
+/// Returns the text of each page in a folder of `docs`, by page name. The index is left out.
+fn read_pages(folder: &str) -> BTreeMap<String, String> {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs");
+    let pages = fs::read_dir(docs.join(folder)).unwrap().filter_map(|entry| {
+        let path = entry.unwrap().path();
+        let name = path.file_name()?.to_str()?.strip_suffix(".md")?;
+        (name != "README").then(|| (name.to_owned(), fs::read_to_string(&path).unwrap()))
+    });
+    pages.collect()
 }
 
 /// Returns the first word after each occurrence of `marker`.
@@ -44,12 +61,22 @@ fn alerts_and_dashboards_use_only_documented_metrics() {
 fn every_alert_links_to_its_runbook() {
     let rules = read_chart_files("alerts");
     let alerts = words_after(&rules, "- alert: ");
-    let sections = words_after(RUNBOOKS, "\n## ");
-    assert_eq!(BTreeSet::from_iter(&alerts), BTreeSet::from_iter(&sections));
-    assert_eq!(alerts.len(), sections.len(), "an alert or runbook name is duplicated");
+    let runbooks = read_pages("runbooks");
+    assert_eq!(BTreeSet::from_iter(alerts.clone()), runbooks.keys().map(String::as_str).collect());
+    assert_eq!(alerts.len(), runbooks.len(), "an alert name is duplicated");
     let links = words_after(&rules, "runbook: ");
-    let expected = alerts.iter().map(|name| format!("docs/runbooks.md#{}", name.to_lowercase()));
+    let expected = alerts.iter().map(|name| format!("docs/runbooks/{name}.md"));
     assert_eq!(links, expected.collect::<Vec<_>>());
+
+    for (alert, severity) in alerts.iter().zip(words_after(&rules, "{severity: ")) {
+        let severity = severity.trim_end_matches('}');
+        let is_stated = runbooks[*alert].contains(&format!("Severity: {severity}."));
+        assert!(is_stated, "the runbook for {alert} should state the severity {severity}");
+        let row = format!("| [{alert}]({alert}.md) | {severity} |");
+        assert!(RUNBOOK_INDEX.contains(&row), "the runbook index should have the row {row}");
+        let is_listed = BOOK_CONTENTS.contains(&format!("(runbooks/{alert}.md)"));
+        assert!(is_listed, "docs/SUMMARY.md should list {alert}");
+    }
 }
 
 /// Collects in `drills` the names that a runbook may cite as its automated test. These are the
@@ -83,27 +110,44 @@ fn every_runbook_names_existing_drills() {
         find_drills(&root.join(folder), &mut drills);
     }
     assert!(!drills.contains("find_drills"), "helper functions should not be collected as tests");
-    for runbook in RUNBOOKS.split("\n## ").skip(1) {
-        let alert = runbook.lines().next().unwrap();
-        let line = runbook.lines().find_map(|line| line.strip_prefix("- **Drill:** "));
-        let line = line.unwrap_or_else(|| panic!("the runbook for {alert} has no Drill line"));
-        for name in line.split('`').skip(1).step_by(2) {
+    for (alert, runbook) in read_pages("runbooks") {
+        let line = runbook.lines().find_map(|line| line.strip_prefix("<!-- Drills: "));
+        let names = line.and_then(|line| line.strip_suffix(" -->"));
+        let names = names.unwrap_or_else(|| panic!("the runbook for {alert} lists no drills"));
+        for name in names.split(' ') {
             assert!(
                 drills.contains(name),
                 "{alert}: drill {name} is neither a test nor a fault in a chaos profile"
             );
         }
-        assert!(line.contains('`'), "the Drill line for {alert} names no test or fault");
     }
 }
 
+/// Returns the arguments of each `heliograph` command in a text's code spans and code blocks.
+fn heliograph_commands(text: &str) -> Vec<String> {
+    let text = text.replace("\\\n", " ").replace("```", "`");
+    let lines = text.split('`').skip(1).step_by(2).flat_map(str::lines);
+    let commands = lines.filter_map(|line| {
+        let line = line.split_once(" -- ").map_or(line, |(_kubectl, command)| command).trim();
+        let line = line.trim_start_matches("sudo -u heliograph ").trim_start_matches("sudo ");
+        line.strip_prefix("heliograph ")?.split('|').next()
+    });
+    commands.map(str::to_owned).collect()
+}
+
 #[test]
-fn commands_in_alerts_and_runbooks_exist() {
-    let rules = read_chart_files("alerts");
-    let spans = [&rules, RUNBOOKS].into_iter().flat_map(|text| text.split('`'));
-    let commands: BTreeSet<&str> =
-        spans.filter_map(|span| span.strip_prefix("heliograph ")).collect();
-    assert!(commands.len() > 10, "{commands:?}");
+fn commands_are_found_in_spans_and_blocks() {
+    let text = "Run `heliograph top`, not heliograph dev.\n```sh\nsudo -u heliograph heliograph \
+                doctor \\\n--config a | grep --color b\nkubectl exec c -- heliograph verify\n```";
+    assert_eq!(heliograph_commands(text), ["top", "doctor  --config a ", "verify"]);
+}
+
+#[test]
+fn commands_in_alerts_runbooks_and_guides_exist() {
+    let pages = ["runbooks", "guides"].into_iter().flat_map(|name| read_pages(name).into_values());
+    let texts = pages.chain([read_chart_files("alerts")]);
+    let commands: BTreeSet<String> = texts.flat_map(|text| heliograph_commands(&text)).collect();
+    assert!(commands.len() > 50, "{commands:?}");
     for command in commands {
         let is_word = |word: &&str| {
             !word.starts_with('-') && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-'))

@@ -12,7 +12,7 @@ use crate::cli::{cluster::AdminArgs, console::OutputFormat};
     after_help = "The backup contains every message that was accepted before the backup started and was \
          still unacknowledged when it finished. Each backup is encrypted with its own keys and \
          cannot be read without them. Data that the cluster deletes later stays readable in the \
-         backup until those keys are destroyed. See docs/operations.md, Backup and restore."
+         backup until those keys are destroyed. See docs/guides/backup.md."
 )]
 pub(crate) struct BackupArgs {
     /// Directory to write the backup to, which must be empty or not exist
@@ -49,7 +49,7 @@ pub(crate) struct BackupArgs {
     after_help = "Run this command once for each initial member of the new cluster, using that node's \
      configuration and the same backup. Then start all nodes. The new cluster has its own id \
      and certificates. Its configuration sets the number of nodes, and the backup sets the \
-     number of shards. See docs/operations.md, Backup and restore."
+     number of shards. See docs/guides/backup.md."
 )]
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`

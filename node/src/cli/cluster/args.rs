@@ -214,7 +214,7 @@ fn setting_names() -> PossibleValuesParser {
 #[command(
     after_help = "A dead letter is an internal message that keeps failing. Such messages pass between \
          stored objects, such as accounts, orders and files. Messages between devices never \
-         become dead letters. See docs/operations.md, Dead letters."
+         become dead letters. See docs/runbooks/HeliographDeadLetters.md."
 )]
 pub(super) struct DeadLettersArgs {
     /// The subcommand to run.
@@ -267,8 +267,8 @@ impl FromStr for DeadLetterSelector {
 #[derive(Debug, Args)]
 #[command(
     after_help = "A blob holds the content of a large message or a file. The recipient of a lost blob \
-         still gets a notification, which says that the content is lost. See docs/runbooks.md, \
-         HeliographBlobsLost."
+         still gets a notification, which says that the content is lost. See \
+         docs/runbooks/HeliographBlobsLost.md."
 )]
 pub(super) struct AcceptBlobLossArgs {
     /// Confirm that the lost messages and files are gone permanently; the cluster stops trying to
@@ -284,7 +284,7 @@ pub(super) struct AcceptBlobLossArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "A node saves a copy of a replica when the replica has diverged from \
     the majority, usually after another node's disk was restored from a snapshot. This command is \
-    safe to repeat. See docs/runbooks.md, HeliographReplicaDiverged.")]
+    safe to repeat. See docs/runbooks/HeliographReplicaDiverged.md.")]
 pub(super) struct SalvageArgs {
     /// Id of the node whose replica diverged from the majority, as shown in the `replica-diverged`
     /// alarm
@@ -319,8 +319,7 @@ pub(super) struct RebalanceArgs {
 #[command(
     after_help = "Stop all nodes first. Mount or copy the data directories of all surviving nodes on one \
          machine, and pass them all in one command. Without --yes-lose-data, the command only \
-         prints the recovery plan and the possible data loss. See docs/operations.md, Lost \
-         quorum."
+         prints the recovery plan and the possible data loss. See docs/guides/lost-quorum.md."
 )]
 pub(super) struct RecoverQuorumArgs {
     /// Data directory of a node that survived and is now stopped; repeat the flag for each such

@@ -160,7 +160,7 @@ fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
         let advice = match (kind, not_after.saturating_sub(now) / clock::SECS_PER_DAY) {
             (_, EXPIRY_WARNING_DAYS..) | (Acme, ACME_WARNING_DAYS..) => "",
             (Acme, _) => ": check the node logs for renewal errors",
-            (Ca, _) => ": rotate the certificate authority (docs/operations.md, Certificates)",
+            (Ca, _) => ": rotate the certificate authority (docs/guides/certificates.md)",
             (Peer | Client, _) => {
                 ": renew it (if init-tls issued it, run `heliograph init-tls --dir . --renew` in \
                  the directory that holds the CA)"

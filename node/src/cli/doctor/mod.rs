@@ -183,7 +183,7 @@ fn check_certificates(config: &Config) -> Vec<Finding> {
         };
         let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
         let message = format!("{label}: expires in {} ({})", plural(days, "day"), path.display());
-        let advice = "renew the certificate: see docs/operations.md, Certificates";
+        let advice = "renew the certificate: see docs/guides/certificates.md";
         match () {
             () if not_after <= now => {
                 let message = format!("{label}: expired ({})", path.display());

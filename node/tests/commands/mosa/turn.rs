@@ -37,7 +37,7 @@ fn status_issues_working_turn_credentials_to_devices_only() {
     const SECRET: &str = "0123456789abcdef";
     let dir = tempfile::tempdir().unwrap();
     let (http, turn) = (support::free_port(), support::free_port());
-    let documented_config = include_str!("../../../../docs/turnserver.conf");
+    let documented_config = include_str!("../../../../docs/guides/turnserver.conf");
     let config = dir.path().join("turnserver.conf");
     fs::write(&config, documented_config.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
     fs::write(dir.path().join("turn-secret"), format!("{SECRET}\n")).unwrap();

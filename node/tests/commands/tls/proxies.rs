@@ -1,4 +1,4 @@
-//! Tests the proxy configurations in `docs/proxies/` during a rolling restart of three nodes.
+//! Tests the configurations in `docs/guides/proxies/` during a rolling restart of three nodes.
 
 use std::{
     fs,
@@ -15,8 +15,8 @@ use crate::{
     tls_cluster::{self, HOST, TlsNode},
 };
 
-const NGINX_CONFIG: &str = include_str!("../../../../docs/proxies/nginx.conf");
-const CADDY_CONFIG: &str = include_str!("../../../../docs/proxies/Caddyfile");
+const NGINX_CONFIG: &str = include_str!("../../../../docs/guides/proxies/nginx.conf");
+const CADDY_CONFIG: &str = include_str!("../../../../docs/guides/proxies/Caddyfile");
 
 /// A reverse proxy process on loopback that is stopped on drop.
 struct Proxy<'a> {
