@@ -58,6 +58,8 @@ fn metrics_reference_matches_source_code() {
     assert!(exported.len() > 30, "{exported:?}");
     let rows =
         METRICS_REFERENCE.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    // The `process_` metrics come from a library.
+    let rows = rows.filter(|name| !name.starts_with("process_"));
     let documented: BTreeSet<String> = rows.map(str::to_owned).collect();
     let missing: Vec<_> = exported.difference(&documented).collect();
     let stale: Vec<_> = documented.difference(&exported).collect();

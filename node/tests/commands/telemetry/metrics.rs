@@ -1,20 +1,68 @@
-//! Checks that a newly started node exports the metrics listed in `docs/reference/metrics.md`.
+//! Generates `docs/reference/metrics.md` from the metrics that a newly started node exports.
+//!
+//! `tests/repository/metrics.rs` checks that the page lists every metric in the source code.
 
+use std::{collections::BTreeSet, fmt::Write};
+
+use expect_test::expect_file;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 use crate::support::{self, HttpClient};
 
-const METRICS_REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
+const INTRODUCTION: &str = "\
+# Metrics
 
-/// Returns the name and type of every documented metric.
-fn documented_metrics() -> Vec<(&'static str, &'static str)> {
-    let rows = METRICS_REFERENCE.lines().filter_map(|line| line.strip_prefix("| `heliograph_"));
-    let row = |row: &'static str| {
-        let (name, rest) = row.split_once("` | ").unwrap();
-        (name, rest.split_once(" | ").unwrap().0)
-    };
-    rows.map(row).collect()
+<!-- Generated from the help texts in the code. Do not edit. To regenerate this page, run
+UPDATE_EXPECT=1 cargo test -p heliograph-node --test commands telemetry::metrics -->
+
+This page is for operators who write their own dashboards or alerts. It lists every Prometheus
+metric that a node exports. [Monitor a cluster](../guides/monitoring.md) shows how to collect the
+metrics, and the [glossary](../glossary.md) explains terms such as blob, entity and shard.
+
+Each node serves `GET /metrics` on its `health.listen` port. The client port serves the same path to
+the networks in `metrics.allowed-cidrs`. No label contains a device id or a client's address.
+";
+/// The heading of each section of the page, and the name prefixes of the metrics in that section.
+const SECTIONS: [(&str, &[&str]); 8] = [
+    ("Node", &["heliograph_node_", "heliograph_admin_", "heliograph_tasks_"]),
+    ("Clients", &["heliograph_server_", "heliograph_websocket_", "heliograph_mosa_"]),
+    ("Cluster", &["heliograph_cluster_"]),
+    ("Storage", &["heliograph_storage_"]),
+    ("Connections between nodes", &["heliograph_transport_"]),
+    ("Meshtastic", &["heliograph_mesh_"]),
+    ("Mosaic", &["heliograph_mosaic_"]),
+    ("Process", &["process_"]),
+];
+
+/// Returns the table row for a metric. Panics if the metric has no help text or no sample.
+fn render_row(exported: &str, name: &str, kind: &str) -> String {
+    let after = |prefix: String| exported.lines().find_map(|line| line.strip_prefix(&prefix));
+    let help = after(format!("# HELP {name} "));
+    let help = help.unwrap_or_else(|| panic!("metric {name} has no HELP line:\n{exported}"));
+    let series = if kind == "histogram" { format!("{name}_count") } else { name.to_owned() };
+    let sample = after(format!("{series}{{")).or_else(|| after(format!("{series} ")));
+    let sample = sample.unwrap_or_else(|| panic!("metric {name} has no sample:\n{exported}"));
+    let labels =
+        sample.split(',').filter_map(|pair| Some(format!("`{}`", pair.split_once('=')?.0)));
+    let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>()).join(", ");
+    format!("| `{name}` | {kind} | {labels} | {} |", help.trim_end_matches('.'))
+}
+
+fn render_reference(exported: &str) -> String {
+    let types = exported.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+    let types: BTreeSet<(&str, &str)> = types.collect();
+    let mut page = INTRODUCTION.to_owned();
+    for (heading, prefixes) in SECTIONS {
+        writeln!(page, "\n## {heading}\n\n| Metric | Type | Labels | Meaning |").unwrap();
+        page.push_str("|---|---|---|---|\n");
+        for (name, kind) in &types {
+            if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
+                writeln!(page, "{}", render_row(exported, name, kind)).unwrap();
+            }
+        }
+    }
+    page
 }
 
 #[test]
@@ -38,30 +86,6 @@ fn documented_metrics_are_exported_at_startup() {
     let has_day_bucket = |name: &str| exported.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
     assert!(has_day_bucket("heliograph_mesh_queue_wait_seconds"), "{exported}");
     assert!(!has_day_bucket("heliograph_mesh_airtime_seconds"), "{exported}");
-    let process_metrics: Vec<_> =
-        METRICS_REFERENCE.split('`').filter(|name| name.starts_with("process_")).collect();
-    assert!(process_metrics.len() > 5, "{process_metrics:?}");
-    for name in process_metrics {
-        assert!(
-            exported.contains(&format!("\n{name} ")),
-            "metric {name} has no sample:\n{exported}"
-        );
-    }
-    let documented = documented_metrics();
-    assert!(documented.len() > 80, "{documented:?}");
-    for (name, kind) in documented {
-        let name = format!("heliograph_{name}");
-        let value = if kind == "histogram" { format!("{name}_count") } else { name.clone() };
-        let has_line = |prefix: &str| exported.lines().any(|line| line.starts_with(prefix));
-        assert!(
-            has_line(&format!("# HELP {name} ")),
-            "metric {name} has no HELP line:\n{exported}"
-        );
-        assert!(
-            has_line(&format!("# TYPE {name} {kind}")),
-            "metric {name} should have type {kind}:\n{exported}"
-        );
-        let has_sample = has_line(&format!("{value} ")) || has_line(&format!("{value}{{"));
-        assert!(has_sample, "metric {name} has no sample:\n{exported}");
-    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
+    expect_file![path].assert_eq(&render_reference(&exported));
 }
