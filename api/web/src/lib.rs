@@ -27,6 +27,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod api_reference;
 mod localization;
 mod operator;
 
@@ -123,6 +124,7 @@ impl Frontend for WebFrontend {
     }
 
     fn register(self: Box<Self>, _: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        api_reference::register(builder);
         let page: Arc<Self> = self.into();
         let mut routes = builder.routes(Port::Client);
         routes

@@ -1,0 +1,89 @@
+//! The interactive API reference at `/docs`, on the client port and on the admin port.
+//!
+//! The page shows its port's `/openapi.json` in Swagger UI. The viewer's files come from the
+//! `utoipa-swagger-ui` crate and are embedded in the binary, so the page needs no other server.
+
+use std::{borrow::Cow, sync::Arc};
+
+use bytes::Bytes;
+use heliograph_server::{HttpResponse, Path, Port, Problem, ServerBuilder, codes, page_response};
+use http::{HeaderValue, StatusCode, header};
+
+/// Restricts the page to its own origin. Swagger UI's stylesheet embeds icons as `data:` URLs.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+     frame-ancestors 'none'";
+const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+const CSS: &str = "text/css; charset=utf-8";
+/// The route name in metrics.
+const ROUTE: &str = "docs";
+
+/// Serves the reference on both ports. Its files contain no secrets, so no token is required.
+/// On the admin port, the page asks for the token that `/openapi.json` requires.
+pub(crate) fn register(builder: &mut ServerBuilder<'_>) {
+    for port in [Port::Client, Port::Admin] {
+        builder
+            .routes(port)
+            .public()
+            .page("/docs", ROUTE, &(), index)
+            .page("/docs/", ROUTE, &(), redirect_to_index)
+            .page("/docs/{file}", ROUTE, &(), async |Path(name): Path<String>| file(&name));
+    }
+}
+
+async fn index() -> HttpResponse {
+    let content = Bytes::from_static(include_bytes!("../docs/index.html"));
+    page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, content)
+}
+
+/// Redirects `/docs/` to `/docs`, because the page's relative links work only there.
+async fn redirect_to_index() -> HttpResponse {
+    let mut response = page_response("text/plain", CONTENT_SECURITY_POLICY, Bytes::new());
+    *response.status_mut() = StatusCode::SEE_OTHER;
+    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("../docs"));
+    response
+}
+
+fn file(name: &str) -> Result<HttpResponse, Problem> {
+    let (content_type, content) = match name {
+        "main.js" => (JAVASCRIPT, Bytes::from_static(include_bytes!("../docs/main.js"))),
+        "style.css" => (CSS, Bytes::from_static(include_bytes!("../docs/style.css"))),
+        "icon.svg" => ("image/svg+xml", Bytes::from_static(include_bytes!("../files/icon.svg"))),
+        "swagger-ui-bundle.js" => (JAVASCRIPT, viewer_file(name)?),
+        "swagger-ui.css" => (CSS, viewer_file(name)?),
+        _ => return Err(codes::NOT_FOUND.into()),
+    };
+    Ok(page_response(content_type, CONTENT_SECURITY_POLICY, content))
+}
+
+/// Returns one of Swagger UI's files.
+fn viewer_file(name: &str) -> Result<Bytes, Problem> {
+    let file = utoipa_swagger_ui::serve(name, Arc::default()).ok().flatten();
+    Ok(match file.ok_or(codes::NOT_FOUND)?.bytes {
+        Cow::Borrowed(bytes) => Bytes::from_static(bytes),
+        Cow::Owned(bytes) => bytes.into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_file_that_the_page_loads_is_embedded() {
+        let links = include_str!("../docs/index.html").split("=\"docs/").skip(1);
+        let names = Vec::from_iter(links.map(|link| link.split('"').next().unwrap()));
+        assert_eq!(names.len(), 5);
+        for name in names {
+            assert!(file(name).is_ok(), "{name}");
+        }
+    }
+
+    /// The crate's own start page and OAuth redirect page would add unused attack surface.
+    #[test]
+    fn other_files_of_the_viewer_are_not_served() {
+        for name in ["index.html", "oauth2-redirect.html"] {
+            assert!(viewer_file(name).is_ok() && file(name).is_err(), "{name}");
+        }
+    }
+}
