@@ -51,6 +51,7 @@ mod connected_client;
 mod dht;
 mod disk_admission;
 mod error;
+mod home_page;
 mod html;
 mod identity;
 mod in_process;

@@ -19,6 +19,7 @@ use crate::{
     blocklist::rows::{MODERATION, moderation_entity},
     config::{InboxPolicy, MosaicConfig},
     dht::DHT_PUBLICATIONS,
+    home_page::{self, ServerInfo},
     html,
     identity::ServerIdentity,
     metrics::METRICS,
@@ -81,6 +82,7 @@ impl Frontend for MosaicFrontend {
             .routes(Port::Client)
             .describe(ClientDocument::openapi())
             .add("mosaic", &info, routes!(get_mosaic_server))
+            .page("/mosaic", "mosaic_page", &info, home_page::serve)
             .page("/mosaic/{key}", "mosaic_page", pages, html::serve_page)
             .page("/mosaic/style.css", "mosaic_page", &(), html::serve_stylesheet)
             .websocket(
@@ -182,12 +184,6 @@ async fn load_server_key(identity: Arc<ServerIdentity>, key_ready: CancellationT
         tokio::time::sleep(KEY_RETRY_INTERVAL).await;
     }
     key_ready.cancel();
-}
-
-/// The information that clients need to connect to this server.
-struct ServerInfo {
-    identity: Arc<ServerIdentity>,
-    urls: Vec<String>,
 }
 
 /// Get the cluster's Mosaic server key and URLs
