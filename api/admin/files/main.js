@@ -123,6 +123,18 @@ function start() {
   refresh();
 }
 
+// Takes the token from a link such as the one that `heliograph dev` prints. Browsers do not send
+// the fragment to the server, and it is removed from the address bar at once.
+function takeTokenFromLink() {
+  const linked = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (!linked) return false;
+  token.set(linked);
+  history.replaceState(null, "", location.pathname);
+  return true;
+}
+
+takeTokenFromLink();
+addEventListener("hashchange", () => takeTokenFromLink() && start());
 watchShards();
 watchDevices();
 watchAudit();

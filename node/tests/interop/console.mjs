@@ -222,6 +222,16 @@ async function checkInBrowser() {
   await page.getByRole("button", { name: "Sign out" }).click();
   await page.getByLabel("Admin token").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+
+  // The link that `heliograph dev` prints signs in, both in an open console and in a new page.
+  for (const start of [page.url(), "about:blank"]) {
+    await page.goto(start);
+    await page.goto(`${nodes[0].admin_url}/#token=${readFileSync(admin_token_file, "utf8").trim()}`);
+    await page.getByText("Node 1", { exact: true }).first().waitFor();
+    assert.equal(page.url(), `${nodes[0].admin_url}/`);
+    await page.getByRole("button", { name: "Sign out" }).click();
+    await page.getByLabel("Admin token").waitFor();
+  }
   assert.deepEqual(errors, []);
   await browser.close();
 }
