@@ -59,6 +59,7 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Contact(args) => cli::client::contact::run(&args),
         Command::Link(args) => cli::client::link::run(&args),
         Command::Recovery(args) => cli::client::recovery_code::run(&args),
+        Command::Context(command) => cli::context::command::run(&command),
         Command::Verify(args) => cli::verify::run(&args),
         Command::Doctor(args) => cli::doctor::run(&args),
         Command::Backup(args) => cli::backup::create::run(&args),

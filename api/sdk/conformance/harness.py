@@ -87,7 +87,8 @@ class Cluster:
     def __init__(self, directory):
         self.directory = directory
         self.ports = find_free_ports()
-        self.env = {**os.environ, "XDG_CONFIG_HOME": str(directory), "no_proxy": "127.0.0.1"}
+        self.env = {**os.environ, "no_proxy": "127.0.0.1"}
+        self.env |= dict.fromkeys(["XDG_CONFIG_HOME", "XDG_STATE_HOME"], str(directory))
         self.device_numbers = itertools.count(1)
         self._manifest = directory / "cluster/cluster.json"
 

@@ -7,6 +7,7 @@ pub(crate) mod backup;
 pub(crate) mod client;
 pub(crate) mod cluster;
 mod console;
+pub(crate) mod context;
 mod deprecated;
 pub(crate) mod dev;
 pub(crate) mod devices;
@@ -17,6 +18,8 @@ pub(crate) mod init_tls;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
 pub(crate) mod radio;
+#[cfg(test)]
+mod reference;
 mod runtime;
 pub(crate) mod state_digest;
 pub(crate) mod verify;
@@ -30,6 +33,7 @@ use crate::{
         backup::{BackupArgs, RestoreArgs},
         client::{ContactArgs, FileArgs, LinkArgs, ReceiveArgs, RecoveryArgs, SendArgs},
         cluster::{AdminArgs, ClusterArgs},
+        context::ContextCommand,
         dev::DevArgs,
         devices::DevicesArgs,
         doctor::DoctorArgs,
@@ -102,6 +106,9 @@ pub(crate) enum Command {
     Devices(DevicesArgs),
     /// Manage Meshtastic gateways and the plans of web users
     Mesh(MeshArgs),
+    /// Save and select the clusters that commands connect to
+    #[command(subcommand)]
+    Context(ContextCommand),
     /// Describe the configuration file
     #[command(subcommand)]
     Config(ConfigCommand),

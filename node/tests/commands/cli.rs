@@ -1,15 +1,8 @@
 //! Tests the exit codes and error messages of the command line.
 
-use std::{
-    net::TcpListener,
-    path::Path,
-    process::{Command, Output},
-};
+use std::{net::TcpListener, path::Path};
 
-fn heliograph(args: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
-    command.args(args).output().unwrap()
-}
+use crate::support::heliograph;
 
 /// Runs `heliograph` and returns its exit code and standard error, with `dir` removed from paths.
 fn exit_code_and_stderr(dir: &Path, args: &[&str]) -> (i32, String) {

@@ -1,6 +1,6 @@
 //! Tests `heliograph dev` with real processes, signals and HTTP requests.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use heliograph_testkit::{eventually_blocking, secs};
 
@@ -86,39 +86,37 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 }
 
 #[test]
-#[ignore = "requires curl, bash, dash and zsh"]
-fn printed_quickstart_works_when_pasted() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start(dir.path(), 1);
+fn printed_pages_and_commands_work() {
+    let (home, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let run = |script: &str| {
+        let mut shell = Command::new("sh");
+        let output =
+            support::isolate(&mut shell, home.path()).args(["-ec", script]).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        support::utf8(&output.stdout)
+    };
+    // The printed commands must reach the new cluster, even though another context is current.
+    let program = env!("CARGO_BIN_EXE_heliograph");
+    run(&format!("'{program}' context add other --url http://127.0.0.1:1 --device carol --use"));
+    let mut dev = DevCluster::start_in_home(home.path(), dir.path(), 1, &[]);
     dev.wait_until_ready();
     dev.wait_for_line("Press Ctrl-C to stop the cluster");
     let output = dev.output();
-    let script = output.split("paste this into a shell:").nth(1).unwrap();
-    let script = script.split("To test failover").next().unwrap();
-    assert!(
-        !script.contains('#'),
-        "the script should have no comments, because interactive zsh rejects them"
-    );
-    for shell in ["bash", "dash", "zsh"] {
-        // The script derives device ids from the current second. Use the shell's name instead, so
-        // that runs within the same second do not collide.
-        let transcript = support::paste_into_shell(
-            shell,
-            &script.replace("run=$(date +%s)", &format!("run={shell}")),
-        );
-        let responses = transcript.lines().filter(|line| line.starts_with(['{', '[']));
-        let responses: Vec<&str> = responses.collect();
-        let [sent, received, acknowledged, empty] = responses[..] else {
-            panic!("{shell}: {transcript}")
-        };
-        assert!(sent.contains(r#""status":"queued""#), "{transcript}");
-        // The content is "hello bob" in Base64, without encryption.
-        assert!(received.contains(r#""content":"aGVsbG8gYm9i""#), "{transcript}");
-        assert!(acknowledged.contains(r#""acknowledged":1"#), "{transcript}");
-        assert_eq!(empty, "[]", "{transcript}");
+    let list_after =
+        |heading: &str| output.split_once(heading).unwrap().1.split("\n\n").nth(1).unwrap();
+
+    let pages = list_after("Open these pages");
+    assert_eq!(pages.lines().count(), 5, "{output}");
+    for url in pages.split_whitespace().filter_map(|word| word.strip_prefix("http://")) {
+        let (address, path) = url.split_at(url.find('/').unwrap());
+        let (status, page) = HttpClient::new(&format!("http://{address}")).get(path, "").unwrap();
+        assert!(status == 200 && page.as_str().unwrap().contains("<html"), "{url}: {page}");
     }
-    dev.interrupt();
-    assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+    let token = fs::read_to_string(dir.path().join("admin-token")).unwrap();
+    assert!(!output.contains(token.trim()), "only a terminal should get the token: {output}");
+
+    let transcript = run(list_after("Send an encrypted message"));
+    assert!(transcript.contains("from \"alice\": hello\n"), "{transcript}");
 }
 
 #[test]

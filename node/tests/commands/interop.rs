@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    support::{DevCluster, TestProcess, utf8},
+    support::{DevCluster, HttpClient, TestProcess, isolate, utf8},
     tls_cluster::{self, TlsNode},
 };
 
@@ -22,7 +22,8 @@ pub(crate) fn packages_dir() -> PathBuf {
 pub(crate) fn run_script(program: &str, script: &str, args: &[&str], ca_file: &Path) -> String {
     let packages = packages_dir();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(script);
-    let output = Command::new(program)
+    let home = tempfile::tempdir().unwrap();
+    let output = isolate(&mut Command::new(program), home.path())
         .arg(script)
         .args(args)
         .env("PYTHONPATH", packages.join("python"))
@@ -111,6 +112,17 @@ fn two_browsers_exchange_messages_in_web_app() {
     assert_eq!(output, "passed");
 }
 
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn api_reference_sends_requests_from_browser() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let api_key = HttpClient::new(&dev.wait_until_ready()[0].url).register("bob");
+    let cluster = dir.path().join("cluster.json");
+    let args = [cluster.to_str().unwrap(), &api_key];
+    assert_eq!(run_script("node", "api_reference.js", &args, Path::new("")), "passed");
+}
+
 /// Tests the Meshtastic web app in a real browser, with `heliograph radio` as a simulated radio.
 #[test]
 #[ignore = "requires Chromium and Playwright"]
@@ -119,8 +131,8 @@ fn web_app_exchanges_messages_with_radio() {
     let tiles = ("HELIOGRAPH_OPERATOR__MAP_TILES", "https://tiles.example.org/{z}/{x}/{y}.png");
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &[tiles]);
     let nodes = dev.wait_until_ready();
-    let (name, reply) = ("Alp Hut", "Kommt herauf!");
-    let _radio = TestProcess::spawn(&["radio", "--name", name, "--auto-reply", reply], dir.path());
+    let (name, reply) = ("Alp Hut", "Message received. Over.");
+    let _radio = TestProcess::spawn(&["radio", "--name", name], dir.path());
     let args = [&nodes[0].url, name, reply];
     let output = run_script("node", "web_messages.js", &args, Path::new(""));
     assert_eq!(output, "passed");

@@ -5,6 +5,7 @@
 mod admin;
 mod api_spec;
 mod cli;
+mod contexts;
 mod data_leaks;
 mod dev;
 mod interop;

@@ -48,9 +48,30 @@ pub(crate) fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
+/// Returns a `heliograph` command that sees no contexts and no development clusters.
+pub(crate) fn command() -> Command {
+    command_in_home(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("empty-home"))
+}
+
+/// Returns a `heliograph` command that keeps its contexts and its list of development clusters in
+/// `home`, and ignores those of the person who runs the test.
+pub(crate) fn command_in_home(home: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    isolate(&mut command, home);
+    command
+}
+
+/// Sets the environment of `command` as described for [`command_in_home`].
+pub(crate) fn isolate<'a>(command: &'a mut Command, home: &Path) -> &'a mut Command {
+    for name in ["CONTEXT", "DEVICE", "URL", "ADMIN_URL", "ADMIN_TOKEN_FILE", "ADMIN_CA_FILE"] {
+        command.env_remove(format!("HELIOGRAPH_{name}"));
+    }
+    command.env("XDG_CONFIG_HOME", home.join("config")).env("XDG_STATE_HOME", home.join("state"))
+}
+
 /// Runs `heliograph` with `args` and waits for it to exit.
 pub(crate) fn heliograph(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_heliograph")).args(args).output().unwrap()
+    command().args(args).output().unwrap()
 }
 
 /// A `heliograph` child process that is killed on drop.
@@ -58,7 +79,7 @@ pub(crate) struct TestProcess(pub(crate) Child);
 
 impl TestProcess {
     pub(crate) fn serve(config: &str) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut command = command();
         command.args(["serve", "--config", config]).stdin(Stdio::null()).stdout(Stdio::null());
         Self(command.stderr(Stdio::null()).spawn().unwrap())
     }
@@ -79,7 +100,7 @@ impl Drop for TestProcess {
 
 /// Starts `heliograph ARGS --data-dir DIR` with standard error piped.
 pub(crate) fn spawn_with_data_dir(args: &[&str], dir: &Path) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut command = command();
     command.args(args).arg("--data-dir").arg(dir);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
 }
@@ -89,27 +110,6 @@ pub(crate) fn interrupt(child: Child) -> (Option<i32>, String) {
     signal(child.id(), Signal::INT);
     let output = child.wait_with_output().unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
-}
-
-/// Runs `script` as if a user had pasted it into an interactive shell, and returns the standard
-/// output. The shell loads no user configuration. Panics if the shell prints an error.
-pub(crate) fn paste_into_shell(shell: &str, script: &str) -> String {
-    let mut command = Command::new(shell);
-    let home = tempfile::tempdir().unwrap();
-    command.arg("-i");
-    if shell == "zsh" {
-        // By default, zsh prints a marker after output that has no final newline.
-        command.args(["+o", "promptsp"]);
-    }
-    command.env("HOME", home.path()).envs([("PS1", ""), ("PS2", ""), ("PROMPT", "")]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(format!("{}\n", script.trim()).as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    let stderr = utf8(&output.stderr);
-    let error_markers = ["not found", "rror", "no matches"];
-    assert!(!error_markers.iter().any(|word| stderr.contains(word)), "{shell}: {stderr}");
-    utf8(&output.stdout)
 }
 
 /// Runs a script with `sh`, asserts that it succeeds, and returns its standard output.
@@ -157,8 +157,18 @@ impl DevCluster {
 
     /// Starts a cluster and passes `settings` to all nodes as environment variables.
     pub(crate) fn start_with_env(dir: &Path, nodes: u16, settings: &[(&str, &str)]) -> Self {
+        Self::start_in_home(&dir.join("home"), dir, nodes, settings)
+    }
+
+    /// Starts a cluster that the commands from `command_in_home(home)` find by themselves.
+    pub(crate) fn start_in_home(
+        home: &Path,
+        dir: &Path,
+        nodes: u16,
+        settings: &[(&str, &str)],
+    ) -> Self {
         let port = free_ports(nodes);
-        let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph"))
+        let mut child = command_in_home(home)
             .args(["dev", "--nodes", &nodes.to_string(), "--http-port", &port.to_string()])
             .arg("--data-dir")
             .arg(dir)
@@ -345,7 +355,7 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
 pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Child {
     let config = configure_single_node(dir, cluster, sections);
     let log = std::fs::File::create(dir.join("log")).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut command = command();
     command.args(["serve", "--config", &config]).stderr(log).spawn().unwrap()
 }
 

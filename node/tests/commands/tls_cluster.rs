@@ -5,7 +5,7 @@ use std::{
     io::{Read as _, Write as _},
     net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Child,
     sync::Arc,
 };
 
@@ -46,7 +46,7 @@ impl Drop for TlsNode {
 
 fn spawn_serve(config: &Path, log: &Path) -> Child {
     let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut command = support::command();
     command.arg("serve").arg("--config").arg(config).stderr(log).spawn().unwrap()
 }
 

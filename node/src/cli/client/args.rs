@@ -1,17 +1,23 @@
 //! Command-line arguments of `send`, `receive`, `file` and `contact`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
-use heliograph_client::DeviceKey;
 use heliograph_cluster_api::{
     AcceptPolicy,
     model::{DeviceId, Priority},
 };
 
 use crate::{
-    cli::console::{OutputFormat, shell_word},
+    cli::{
+        console::{OutputFormat, shell_word},
+        context::ContextArgs,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -19,41 +25,24 @@ use crate::{
 /// as.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
-    /// Id of the device on whose behalf the command runs
-    #[arg(long, value_name = "ID")]
-    pub(crate) device: String,
-    /// File that holds the device's private key, created if it does not exist
+    /// Id of the device on whose behalf the command runs (default: from the context, which is
+    /// `alice` for `heliograph dev`)
+    #[arg(long, value_name = "ID", env = "HELIOGRAPH_DEVICE")]
+    pub(crate) device: Option<String>,
+    /// File that holds the device's private key, created if it does not exist (default: a file in
+    /// the context)
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: PathBuf,
-}
-
-impl DeviceArgs {
-    /// Parses the device id given in `--device`.
-    pub(crate) fn id(&self) -> Result<DeviceId, ExitError> {
-        DeviceId::new(&self.device)
-            .with_context(|| format!("--device {:?}", self.device))
-            .or_exit(ExitReason::Configuration)
-    }
-
-    /// Loads the device key from `--key-file`, generating the key if the file does not exist.
-    pub(crate) fn load_key(&self) -> Result<DeviceKey, ExitError> {
-        DeviceKey::load_or_generate(&self.key_file)
-            .with_context(|| format!("--key-file {}", self.key_file.display()))
-            .or_exit(ExitReason::Configuration)
-    }
+    pub(crate) key_file: Option<PathBuf>,
+    /// The options that select the context, which provides the values of missing options.
+    #[command(flatten)]
+    pub(crate) context: ContextArgs,
 }
 
 /// Options that identify the local device and the nodes to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// Comma-separated node URLs, tried in order
-    #[arg(
-        long,
-        value_name = "URL",
-        required = true,
-        value_delimiter = ',',
-        env = "HELIOGRAPH_URL"
-    )]
+    /// Comma-separated node URLs, tried in order (default: from the context)
+    #[arg(long, value_name = "URL", value_delimiter = ',', env = "HELIOGRAPH_URL")]
     pub(crate) url: Vec<String>,
     /// The id and key file of the device that the command acts as. The device is registered with
     /// the cluster on first use.
@@ -71,13 +60,16 @@ pub(crate) struct GatewayArgs {
 }
 
 impl GatewayArgs {
-    /// Formats the device and connection options for use in another shell command.
+    /// Formats the device and connection options that were given, for use in another shell command.
     pub(super) fn to_shell_flags(&self) -> String {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let flags = [
-            ("url", Some(self.url.join(","))),
-            ("device", Some(self.device.device.clone())),
-            ("key-file", Some(self.device.key_file.display().to_string())),
-            ("ca-file", self.ca_file.as_ref().map(|path| path.display().to_string())),
+            ("context", self.device.context.context.clone()),
+            ("data-dir", path(&self.device.context.data_dir)),
+            ("url", (!self.url.is_empty()).then(|| self.url.join(","))),
+            ("device", self.device.device.clone()),
+            ("key-file", path(&self.device.key_file)),
+            ("ca-file", path(&self.ca_file)),
             ("gateway-name", self.gateway_name.clone()),
         ];
         let format =
@@ -86,23 +78,37 @@ impl GatewayArgs {
     }
 }
 
+/// Parses the recipient's device id, which is given either as an argument or with `--to`.
+fn parse_recipient(id: &str) -> Result<DeviceId, ExitError> {
+    DeviceId::new(id)
+        .with_context(|| format!("invalid recipient {id:?}"))
+        .or_exit(ExitReason::Configuration)
+}
+
 /// Arguments of `send`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Without --text or --file, the message is read from standard input. The message is \
-     encrypted for the recipient, who must be one of your contacts. See `heliograph contact`."
+    after_help = "Without a text or --file, the message is read from standard input. The message is \
+     encrypted for the recipient, who must be one of your contacts. See `heliograph contact`. In a \
+     development cluster, the example devices alice and bob are created on first use."
 )]
 pub(crate) struct SendArgs {
     /// The options that select the sending device and the cluster nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
     /// Id of the recipient device
-    #[arg(long, value_name = "ID")]
-    pub(crate) to: String,
+    #[arg(value_name = "RECIPIENT", required_unless_present = "to")]
+    recipient: Option<String>,
+    /// Id of the recipient device, instead of the RECIPIENT argument
+    #[arg(long, value_name = "ID", conflicts_with = "recipient")]
+    to: Option<String>,
+    /// Message text
+    #[arg(value_name = "TEXT", conflicts_with_all = ["text", "file"])]
+    pub(crate) message: Option<String>,
     /// Send the message unencrypted, so that the relay can read it
     #[arg(long)]
     pub(crate) unencrypted: bool,
-    /// Message text
+    /// Message text, instead of the TEXT argument
     #[arg(long, value_name = "TEXT", conflicts_with = "file")]
     pub(crate) text: Option<String>,
     /// File to read the message content from
@@ -126,6 +132,13 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
+}
+
+impl SendArgs {
+    /// Returns the recipient's device id.
+    pub(super) fn recipient(&self) -> Result<DeviceId, ExitError> {
+        parse_recipient(self.recipient.as_deref().or(self.to.as_deref()).unwrap_or_default())
+    }
 }
 
 /// Arguments of `receive`.
@@ -194,22 +207,36 @@ pub(crate) enum FileCommand {
 
 /// Arguments of `file send`.
 #[derive(Debug, Args)]
+#[command(override_usage = "heliograph file send [OPTIONS] <RECIPIENT> <FILE>")]
 pub(crate) struct FileSendArgs {
     /// Options for the local device and the nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
     /// Id of the recipient device
-    #[arg(long, value_name = "ID")]
-    pub(crate) to: String,
+    // With `--to`, the only positional argument is the path, so this field holds the path.
+    #[arg(value_name = "RECIPIENT")]
+    first_argument: OsString,
+    /// Id of the recipient device, instead of the RECIPIENT argument
+    #[arg(long, value_name = "ID", conflicts_with = "path")]
+    to: Option<String>,
     /// Send the file unencrypted, so that the relay can read it
     #[arg(long)]
     pub(crate) unencrypted: bool,
     /// Path of the file to send
-    #[arg(value_name = "FILE")]
-    pub(crate) path: PathBuf,
+    #[arg(value_name = "FILE", required_unless_present = "to")]
+    path: Option<PathBuf>,
     /// Maximum time to keep retrying the upload of each chunk of the file, such as 20m
     #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
+}
+
+impl FileSendArgs {
+    /// Returns the recipient's device id and the path of the file to send.
+    pub(super) fn recipient_and_path(&self) -> Result<(DeviceId, &Path), ExitError> {
+        let first = self.first_argument.to_string_lossy();
+        let recipient = parse_recipient(self.to.as_deref().unwrap_or(&first))?;
+        Ok((recipient, self.path.as_deref().unwrap_or(Path::new(&self.first_argument))))
+    }
 }
 
 /// Arguments of `contact`.

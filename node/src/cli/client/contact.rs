@@ -16,6 +16,7 @@ use super::{
     args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
     contact_store::{self, ContactStore, read_contact},
     session::{DeviceSession, call_with_retry},
+    target::LocalDevice,
 };
 use crate::{
     cli::{
@@ -107,8 +108,9 @@ fn send_update(
 fn open_local(
     device_args: &LocalDeviceArgs,
 ) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
-    let (device, key) = (device_args.device.id()?, device_args.device.load_key()?);
-    contact_store::open(&device, &key, &device_args.device.key_file)
+    let device = LocalDevice::from_args(&device_args.device).or_exit(ExitReason::Configuration)?;
+    let key = device.load_key().or_exit(ExitReason::Configuration)?;
+    contact_store::open(&device.id, &key, &device.key_file)
 }
 
 fn to_json(contact: &Contact) -> serde_json::Value {

@@ -41,11 +41,9 @@ pub(crate) fn run(args: &FileArgs) -> Result<(), ExitError> {
 }
 
 async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
-    let recipient = DeviceId::new(&args.to)
-        .with_context(|| format!("--to {:?}", args.to))
-        .or_exit(ExitReason::Configuration)?;
+    let (recipient, path) = args.recipient_and_path()?;
     let open = || -> anyhow::Result<_> {
-        let file = File::open(&args.path)?;
+        let file = File::open(path)?;
         let metadata = file.metadata()?;
         if !metadata.is_file() {
             bail!("not a regular file, so its size is unknown");
@@ -53,15 +51,15 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
         Ok((file, metadata.len()))
     };
     let (file, bytes) = open()
-        .with_context(|| format!("cannot read {}", args.path.display()))
+        .with_context(|| format!("cannot read {}", path.display()))
         .or_exit(ExitReason::Configuration)?;
-    let name = args.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut session = DeviceSession::open(&args.gateway).await?;
     let (mut content, bytes, name): (Box<dyn Read>, _, _) = match args.unencrypted {
         true => (Box::new(file), bytes, name),
         false => {
             let (encryption_key, contact) =
-                (&session.encryption_key, session.find_contact(&recipient)?);
+                (&session.encryption_key, session.find_contact(&recipient).await?);
             let encrypted = encryption_key
                 .encrypt_file(&contact, (&name, clock::since_epoch().as_secs()), file)
                 .or_exit(ExitReason::Configuration)?;

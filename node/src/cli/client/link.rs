@@ -122,7 +122,7 @@ async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
     while Instant::now() < deadline {
         let poll = async |client: &Client| client.poll_link(&code).await;
         if let Some(peer_key) = call_with_retry(&mut session, REQUEST_TIMEOUT, poll).await? {
-            return save_link(gateway, &peer_key);
+            return save_link(gateway, &session, &peer_key);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -139,14 +139,18 @@ async fn accept_link(gateway: &GatewayArgs, code: LinkCode) -> Result<(), ExitEr
     let peer_key = peer_key.context(
         "the devices are linked, but the other device did not provide a valid decryption key",
     );
-    save_link(gateway, &peer_key.or_exit(ExitReason::Remote)?)
+    save_link(gateway, &session, &peer_key.or_exit(ExitReason::Remote)?)
 }
 
 /// Saves the decryption key of the device that was just linked with this device, and prints a
 /// confirmation.
-fn save_link(gateway: &GatewayArgs, peer_key: &DeviceEncryptionKey) -> Result<(), ExitError> {
+fn save_link(
+    gateway: &GatewayArgs,
+    session: &DeviceSession,
+    peer_key: &DeviceEncryptionKey,
+) -> Result<(), ExitError> {
     let device = peer_key.contact().device;
-    let path = linked_key_path(&gateway.device.key_file, &device);
+    let path = linked_key_path(&session.key_file, &device);
     let text = Zeroizing::new(hex::encode(peer_key.private()) + "\n");
     fs_util::write_atomic(&path, text.as_bytes(), FileMode::Private)
         .with_context(|| format!("cannot write {}", path.display()))

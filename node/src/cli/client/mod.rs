@@ -1,6 +1,7 @@
 //! The MOSA client commands, built on `heliograph_client`.
 //!
 //! - [`args`]: command-line arguments.
+//! - [`target`]: combines the arguments with a context.
 //! - [`session`]: loads the device key and API key from files, and registers the device if needed.
 //! - [`contact`]: manages contacts and allowed senders.
 //! - [`contact_store`]: stores the keys of other devices.
@@ -19,36 +20,16 @@ pub(crate) mod receive;
 pub(crate) mod recovery_code;
 pub(crate) mod send;
 mod session;
+mod target;
 
-use std::fs;
+use heliograph_client::{Client, ClientError};
 
-use anyhow::Context as _;
-use heliograph_client::{Client, ClientConfig, ClientError};
-
-use self::args::GatewayArgs;
 pub(crate) use self::{
     args::{ContactArgs, FileArgs, ReceiveArgs, SendArgs},
     link::LinkArgs,
     recovery_code::RecoveryArgs,
 };
-use crate::exit::{ExitError, ExitReason, OrExit as _};
-
-/// Builds one HTTP client for each node URL in `--url`. The clients have no API key yet.
-fn build_clients(args: &GatewayArgs) -> Result<Vec<Client>, ExitError> {
-    let gateway_name = args.gateway_name.clone();
-    let mut config = ClientConfig { gateway_name, ..ClientConfig::default() };
-    if let Some(path) = &args.ca_file {
-        config.roots_pem = fs::read(path)
-            .with_context(|| format!("--ca-file: cannot read {}", path.display()))
-            .or_exit(ExitReason::Configuration)?;
-    }
-    let client = |url: &String| {
-        Client::new(url, &config)
-            .with_context(|| format!("--url {url}"))
-            .or_exit(ExitReason::Configuration)
-    };
-    args.url.iter().map(client).collect()
-}
+use crate::exit::{ExitError, ExitReason};
 
 /// Converts a client error to an exit error that lists the URLs that were tried.
 fn remote_error(clients: &[Client], error: ClientError) -> ExitError {

@@ -171,7 +171,8 @@ fn format_file_notice(file: &FileNotification, flags: &str) -> String {
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return format!("a file{name} ({size}) with an invalid id");
     }
-    format!("a file{name} ({size}): heliograph file get {flags} {id} file-{id:.8}")
+    let command = format!("heliograph file get {flags}");
+    format!("a file{name} ({size}): {} {id} file-{id:.8}", command.trim_end())
 }
 
 /// Formats seconds since the Unix epoch as an RFC 3339 timestamp.

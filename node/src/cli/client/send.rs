@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_client::{ClientError, OutgoingMessage, SendReceipt, send_until_accepted};
-use heliograph_cluster_api::model::{DeviceId, MAX_CONTENT_BYTES, MessageId};
+use heliograph_cluster_api::model::{MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
 use super::{args::SendArgs, output, remote_error, session::DeviceSession};
@@ -31,7 +31,7 @@ pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
     block_on(async {
         let mut session = DeviceSession::open(&args.gateway).await?;
         if !args.unencrypted {
-            let contact = session.find_contact(&message.recipient)?;
+            let contact = session.find_contact(&message.recipient).await?;
             let encrypted = session.encryption_key.encrypt(
                 &contact,
                 message.message_id.as_str(),
@@ -64,10 +64,7 @@ fn print_result(
 }
 
 fn build_message(args: &SendArgs) -> Result<OutgoingMessage, ExitError> {
-    let recipient = DeviceId::new(&args.to)
-        .with_context(|| format!("--to {:?}", args.to))
-        .or_exit(ExitReason::Configuration)?;
-    let mut message = OutgoingMessage::new(recipient, read_content(args)?);
+    let mut message = OutgoingMessage::new(args.recipient()?, read_content(args)?);
     message.priority = args.priority.into();
     message.ttl = args.ttl;
     message.request_report = args.receipt;
@@ -80,7 +77,7 @@ fn build_message(args: &SendArgs) -> Result<OutgoingMessage, ExitError> {
 }
 
 fn read_content(args: &SendArgs) -> Result<Vec<u8>, ExitError> {
-    let result = match (&args.text, &args.file) {
+    let result = match (args.message.as_ref().or(args.text.as_ref()), &args.file) {
         (Some(text), _) => read_limited(text.as_bytes()),
         (None, Some(path)) => File::open(path)
             .with_context(|| format!("--file: cannot open {}", path.display()))

@@ -22,8 +22,13 @@ use super::{
     args::GatewayArgs,
     contact_store::{self, ContactStore},
     remote_error,
+    target::{LocalDevice, Target},
 };
 use crate::{
+    cli::{
+        console,
+        context::{ClusterContext, EXAMPLE_DEVICES},
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
 };
@@ -47,19 +52,27 @@ pub(super) struct DeviceSession {
     /// The device's contacts.
     pub(super) contacts: ContactStore,
     pub(super) key: DeviceKey,
+    /// The file that holds `key`.
+    pub(super) key_file: PathBuf,
     api_key_path: PathBuf,
+    /// The same clients as `clients`, but without an API key.
+    anonymous_clients: Vec<Client>,
+    context: Option<ClusterContext>,
 }
 
 impl DeviceSession {
     /// Loads the device's keys. Generates the device key and registers the device on first use.
     pub(super) async fn open(args: &GatewayArgs) -> Result<Self, ExitError> {
-        let mut session = Self::new(args)?;
-        match session.load_api_key()? {
-            Some(api_key) => session.set_api_key(&api_key),
-            None => session.register().await?,
+        Self::from_args(args)?.sign_in().await
+    }
+
+    async fn sign_in(mut self) -> Result<Self, ExitError> {
+        match self.load_api_key()? {
+            Some(api_key) => self.set_api_key(&api_key),
+            None => self.register().await?,
         }
-        session.contacts.save_own(&session.encryption_key.contact());
-        Ok(session)
+        self.contacts.save_own(&self.encryption_key.contact());
+        Ok(self)
     }
 
     /// Uses a recovery code to transfer a lost device's id to the local key, and returns a session
@@ -69,7 +82,7 @@ impl DeviceSession {
         code: &RecoveryCode,
         timeout: Duration,
     ) -> Result<Self, ExitError> {
-        let mut session = Self::new(args)?;
+        let mut session = Self::from_args(args)?;
         let Self { clients, device, key, .. } = &session;
         let request = |client| Client::recover(client, device, key, code);
         let api_key = retry_with_failover(clients, Instant::now() + timeout, request).await;
@@ -80,17 +93,38 @@ impl DeviceSession {
         Ok(session)
     }
 
-    fn new(args: &GatewayArgs) -> Result<Self, ExitError> {
-        let (device, key, key_file) =
-            (args.device.id()?, args.device.load_key()?, &args.device.key_file);
-        let (encryption_key, contacts) = contact_store::open(&device, &key, key_file)?;
-        let (clients, api_key_path) = (super::build_clients(args)?, api_key_path_for(key_file));
-        Ok(Self { clients, device, encryption_key, contacts, key, api_key_path })
+    fn from_args(args: &GatewayArgs) -> Result<Self, ExitError> {
+        Self::new(Target::from_args(args).or_exit(ExitReason::Configuration)?)
+    }
+
+    fn new(Target { device, clients, context }: Target) -> Result<Self, ExitError> {
+        let key = device.load_key().or_exit(ExitReason::Configuration)?;
+        let LocalDevice { id: device, key_file } = device;
+        let (encryption_key, contacts) = contact_store::open(&device, &key, &key_file)?;
+        let api_key_path = api_key_path_for(&key_file);
+        Ok(Self {
+            anonymous_clients: clients.clone(),
+            clients,
+            device,
+            encryption_key,
+            contacts,
+            key,
+            key_file,
+            api_key_path,
+            context,
+        })
     }
 
     /// Returns the recipient's contact, which holds the public key to encrypt for.
-    pub(super) fn find_contact(&self, recipient: &DeviceId) -> Result<Contact, ExitError> {
-        let contact = self.contacts.find(recipient).or_exit(ExitReason::Configuration)?;
+    pub(super) async fn find_contact(&self, recipient: &DeviceId) -> Result<Contact, ExitError> {
+        let find = || self.contacts.find(recipient).or_exit(ExitReason::Configuration);
+        if find()?.is_none()
+            && let Some(example) = self.example_device(recipient)
+            && let Err(error) = Self::new(example)?.sign_in().await
+        {
+            console::print_stderr(format_args!("cannot create the example device: {error}"));
+        }
+        let contact = find()?;
         let name = recipient.as_str();
         let not_found = || {
             anyhow::anyhow!(
@@ -100,6 +134,23 @@ impl DeviceSession {
             )
         };
         contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
+    }
+
+    /// Returns the target for acting as `id`, if `id` is an example device of a development cluster
+    /// and its key belongs in the same directory as this device's key.
+    ///
+    /// Signing in as that device saves its contact in the shared directory, so its public key never
+    /// comes from the relay. If another key owns the id, signing in fails and saves no contact.
+    fn example_device(&self, id: &DeviceId) -> Option<Target> {
+        let context = self.context.as_ref().filter(|context| context.dev.is_some())?;
+        let device = LocalDevice { id: id.clone(), key_file: context.key_file(id.as_str()) };
+        let is_example = EXAMPLE_DEVICES.contains(&id.as_str())
+            && device.key_file.parent() == self.key_file.parent();
+        is_example.then(|| Target {
+            device,
+            clients: self.anonymous_clients.clone(),
+            context: None,
+        })
     }
 
     /// Registers the device and saves the API key. An existing device that proves ownership of its

@@ -11,7 +11,7 @@ use heliograph_cluster_api::{
     settings::{DEFINITIONS, Definition},
 };
 
-use crate::cli::console::OutputFormat;
+use crate::cli::{console::OutputFormat, context::ContextArgs};
 
 /// Command-line arguments of `heliograph cluster`.
 #[derive(Debug, Args)]
@@ -89,14 +89,9 @@ pub(super) enum ClockCommand {
 /// Options for connecting to a cluster's admin API.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AdminArgs {
-    /// Comma-separated admin API URLs, tried in order (default: `http://127.0.0.1:7401`)
-    #[arg(
-        long,
-        value_name = "URL",
-        value_delimiter = ',',
-        env = "HELIOGRAPH_ADMIN_URL",
-        requires = "token_file"
-    )]
+    /// Comma-separated admin API URLs, tried in order (default: from the context, or else
+    /// `http://127.0.0.1:7401`)
+    #[arg(long, value_name = "URL", value_delimiter = ',', env = "HELIOGRAPH_ADMIN_URL")]
     pub(crate) url: Vec<String>,
     /// File that contains the admin token, as set in the nodes' `admin.token-file`
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_TOKEN_FILE")]
@@ -104,9 +99,9 @@ pub(crate) struct AdminArgs {
     /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// Data directory of a running `heliograph dev`, used instead of --url and --token-file
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["url", "token_file", "ca_file"])]
-    pub(crate) data_dir: Option<PathBuf>,
+    /// The options that select the context, which provides the values of missing options.
+    #[command(flatten)]
+    pub(crate) context: ContextArgs,
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,

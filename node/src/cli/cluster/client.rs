@@ -1,12 +1,7 @@
 //! The client with which operator commands call the admin API. If one node fails, the client tries
 //! the next node.
 
-use std::{
-    fs,
-    future::Future,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, future::Future, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -26,36 +21,12 @@ use heliograph_mesh_wire::api::{
     FailingWebhookList, GatewayCredentials, GatewayList, MessageStatus, OrderList,
 };
 
-use super::args::AdminArgs;
-use crate::{
-    cli::dev,
-    exit::{ExitError, ExitReason, OrExit as _},
-};
+use super::{args::AdminArgs, endpoints::Endpoints};
+use crate::exit::{ExitError, ExitReason, OrExit as _};
 
 /// Delay before retrying an admin API request that was rejected by a rate limit. Used only if the
 /// response has no `Retry-After` value.
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(200);
-
-/// The default URL of the admin API. A node on this machine listens there if it uses the
-/// configuration that `init-tls` generates.
-const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7401";
-const DEFAULT_TOKEN_FILE: &str = "/etc/heliograph/admin-token";
-
-/// An error in finding the cluster's admin API from the command-line arguments.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum EndpointError {
-    /// No `heliograph dev` cluster is running in the directory given by `--data-dir`.
-    #[error("`heliograph dev` is not running in {0}: start it, or specify a cluster with --url")]
-    DevNotRunning(PathBuf),
-    /// The command line does not say which cluster to connect to, and the default admin token file
-    /// is missing or inaccessible.
-    #[error(
-        "no cluster specified: pass --url and --token-file, or the --data-dir of `heliograph \
-         dev`. For a node installed from a package, run this command as root"
-    )]
-    NotSpecified,
-}
 
 /// A client for a cluster's admin API. If a request fails on one node, the client tries the next
 /// configured node.
@@ -64,12 +35,10 @@ pub(crate) struct ClusterClient {
 }
 
 impl ClusterClient {
-    /// Creates a client from the URLs, token file and CA file given on the command line.
+    /// Creates a client from the command-line options and the context.
     pub(crate) fn from_args(args: &AdminArgs) -> Result<Self, ExitError> {
-        let (urls, token_file) = match &args.data_dir {
-            Some(dir) => endpoints_from_dev(dir)?,
-            None => endpoints_from_args(args).or_exit(ExitReason::Configuration)?,
-        };
+        let Endpoints { urls, token_file, ca_file } =
+            Endpoints::from_args(args).or_exit(ExitReason::Configuration)?;
         let read = |option: &str, path: &Path| {
             fs::read(path)
                 .with_context(|| format!("{option}: cannot read {}", path.display()))
@@ -78,7 +47,7 @@ impl ClusterClient {
         let token = read("--token-file", &token_file)?;
         let token = String::from_utf8_lossy(&token).into_owned();
         let mut config = ClientConfig::default();
-        if let Some(path) = &args.ca_file {
+        if let Some(path) = &ca_file {
             config.roots_pem = read("--ca-file", path)?;
         }
         let client = |url: &String| {
@@ -539,26 +508,4 @@ fn was_not_executed(error: &ClientError) -> bool {
         ClientError::Rejected(rejection) => rejection.code == "not_ready",
         _ => false,
     }
-}
-
-/// Returns the admin URLs and token file from the command line, defaulting to those of the local
-/// node.
-fn endpoints_from_args(args: &AdminArgs) -> Result<(Vec<String>, PathBuf), EndpointError> {
-    let default_token = || Some(PathBuf::from(DEFAULT_TOKEN_FILE)).filter(|token| token.exists());
-    let token =
-        args.token_file.clone().or_else(default_token).ok_or(EndpointError::NotSpecified)?;
-    let urls =
-        if args.url.is_empty() { vec![DEFAULT_ADMIN_URL.to_owned()] } else { args.url.clone() };
-    Ok((urls, token))
-}
-
-/// Returns the admin URLs and token file from the manifest of a running `heliograph dev`.
-fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, PathBuf), ExitError> {
-    let Some(cluster) = dev::read_manifest(dir).or_exit(ExitReason::Configuration)? else {
-        return Err(ExitError::new(
-            ExitReason::Configuration,
-            EndpointError::DevNotRunning(dir.to_owned()),
-        ));
-    };
-    Ok((cluster.nodes.into_iter().map(|node| node.admin_url).collect(), cluster.admin_token_file))
 }

@@ -16,6 +16,7 @@ mod audit;
 mod certificates;
 mod client;
 mod dead_letters;
+mod endpoints;
 mod recover_quorum;
 mod render;
 mod salvage;

@@ -4,9 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use crate::cli::context::DEFAULT_DATA_DIR;
+
 /// Maximum number of nodes that `heliograph dev` can start. It is enough for five replicas and some
 /// spare nodes.
 const MAX_NODES: u16 = 9;
+/// The first node's HTTP port if `--http-port` is not given.
+const DEFAULT_HTTP_PORT: u16 = 8080;
+/// The first node's admin port if no port is given. The HTTP ports of `MAX_NODES` nodes end below
+/// this port.
+const DEFAULT_ADMIN_PORT: u16 = 8090;
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
@@ -16,16 +23,33 @@ pub(crate) struct DevArgs {
         value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     pub(crate) nodes: u16,
     /// Directory for the nodes' data; reuse it to resume the same cluster
-    #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     pub(crate) data_dir: PathBuf,
     /// HTTP port of the first node on 127.0.0.1; each further node uses the next higher port
-    #[arg(long, value_name = "PORT", default_value_t = 8080,
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_HTTP_PORT,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) http_port: u16,
+    /// Port of the first node's console and admin API; each further node uses the next higher port
+    /// (default: 8090, or free ports if --http-port is changed)
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) admin_port: Option<u16>,
+}
+
+impl DevArgs {
+    /// Returns the first node's admin port, or `None` if the nodes use the free ports that were
+    /// picked at the first start. A second cluster therefore needs only another `--http-port`.
+    pub(super) fn first_admin_port(&self) -> Option<u16> {
+        self.admin_port.or((self.http_port == DEFAULT_HTTP_PORT).then_some(DEFAULT_ADMIN_PORT))
+    }
 }
 
 impl Default for DevArgs {
     fn default() -> Self {
-        Self { nodes: 3, data_dir: PathBuf::from("heliograph-data"), http_port: 8080 }
+        Self {
+            nodes: 3,
+            data_dir: DEFAULT_DATA_DIR.into(),
+            http_port: DEFAULT_HTTP_PORT,
+            admin_port: None,
+        }
     }
 }

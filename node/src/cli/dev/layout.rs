@@ -5,6 +5,7 @@
 //! dev.lock        locked while `dev` is running
 //! cluster.json    the running processes, written when all nodes are ready
 //! admin-token     the admin token shared by all nodes, generated on first start
+//! devices/        the keys and contacts of the devices that client commands act as
 //! tls/            certificates, in the same layout as `init-tls`
 //! node-1/         heliograph.toml, log, data/
 //! ```
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DevArgs, ports};
 use crate::{
-    cli::init_tls,
+    cli::{context::MANIFEST_FILE, init_tls},
     clock, cluster_id,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
@@ -33,8 +34,6 @@ use crate::{
 const FORMAT_VERSION: u32 = 1;
 /// The file that stores the cluster id and ports across restarts.
 const STATE_FILE: &str = "dev.json";
-/// The file that describes the running nodes to other commands.
-pub(super) const MANIFEST_FILE: &str = "cluster.json";
 /// The file that holds the admin token.
 const TOKEN_FILE: &str = "admin-token";
 /// Time before a dead node's replicas are replaced. This is shorter than the 10-minute default, so
@@ -67,12 +66,14 @@ pub(crate) enum LayoutError {
         /// The number of nodes that the user requested with `--nodes`.
         requested: u16,
     },
-    /// The last node's HTTP port would exceed 65535.
-    #[error("--http-port {first} leaves no room for {nodes} ports below 65536")]
-    HttpPortsOutOfRange {
-        /// The HTTP port of the first node, as given by `--http-port`.
+    /// The last node's port would exceed 65535.
+    #[error("{option} {first} leaves no room for {nodes} ports below 65536")]
+    PortsOutOfRange {
+        /// The command-line option that sets the port of the first node.
+        option: &'static str,
+        /// The port of the first node.
         first: u16,
-        /// The number of nodes to start, each of which needs its own HTTP port.
+        /// The number of nodes to start, each of which needs its own port.
         nodes: u16,
     },
     /// The data directory was not created by `heliograph dev`: it contains node or TLS files, but
@@ -191,21 +192,29 @@ pub(super) struct DevLayout {
 impl DevLayout {
     /// Opens the cluster in the data directory, or creates a new cluster if there is none.
     pub(super) fn open(args: &DevArgs) -> Result<Self, ExitError> {
-        let (first, count) = (args.http_port, args.nodes);
-        if first.checked_add(count - 1).is_none() {
-            let error = LayoutError::HttpPortsOutOfRange { first, nodes: count };
-            return Err(ExitError::new(ExitReason::Configuration, error));
+        let (count, first_admin) = (args.nodes, args.first_admin_port());
+        for (option, first) in
+            [("--http-port", Some(args.http_port)), ("--admin-port", first_admin)]
+        {
+            if let Some(first) = first.filter(|first| first.checked_add(count - 1).is_none()) {
+                let error = LayoutError::PortsOutOfRange { option, first, nodes: count };
+                return Err(ExitError::new(ExitReason::Configuration, error));
+            }
         }
         let dir = fs::canonicalize(&args.data_dir)
             .with_context(|| format!("cannot use the data directory {}", args.data_dir.display()))
             .or_exit(ExitReason::DataDirectory)?;
         let state = load_or_create_state(&dir, count)?;
         ensure_admin_token(&dir.join(TOKEN_FILE))?;
-        let nodes = state.nodes.iter().zip(first..=u16::MAX).map(|(node, http_port)| NodeLayout {
+        let nodes = state.nodes.iter().zip(0..count).map(|(node, index)| NodeLayout {
             id: node.id,
             peer: (Ipv4Addr::LOCALHOST, node.peer_port).into(),
-            http: (Ipv4Addr::LOCALHOST, http_port).into(),
-            admin: (Ipv4Addr::LOCALHOST, node.admin_port).into(),
+            http: (Ipv4Addr::LOCALHOST, args.http_port + index).into(),
+            admin: (
+                Ipv4Addr::LOCALHOST,
+                first_admin.map_or(node.admin_port, |first| first + index),
+            )
+                .into(),
             mqtt: (Ipv4Addr::LOCALHOST, node.mqtt_port).into(),
             mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port).into(),
             dir: dir.join(format!("node-{}", node.id)),
@@ -226,10 +235,10 @@ impl DevLayout {
     }
 
     /// Rewrites each node's configuration file, because the HTTP ports may have changed since the
-    /// last run.
-    pub(super) fn write_configs(&self) -> Result<(), ExitError> {
+    /// last run. `dht_nodes` are the addresses of the cluster's private BitTorrent DHT.
+    pub(super) fn write_configs(&self, dht_nodes: &[String]) -> Result<(), ExitError> {
         for node in &self.nodes {
-            let text = self.node_config(node);
+            let text = self.node_config(node, dht_nodes);
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
             let context = || format!("cannot write {}", node.config_path().display());
             fs_util::create_private_dir(&node.dir)
@@ -242,7 +251,7 @@ impl DevLayout {
         Ok(())
     }
 
-    fn node_config(&self, node: &NodeLayout) -> toml::Table {
+    fn node_config(&self, node: &NodeLayout, dht_nodes: &[String]) -> toml::Table {
         let path = |path: PathBuf| path.display().to_string();
         let tls_file = |name: &str| path(self.dir.join("tls").join(name));
         let [name, _] = init_tls::node_file_stems(node.id);
@@ -300,6 +309,7 @@ impl DevLayout {
             trusted-networks = loopback
             [mosaic]
             listen = (node.mosaic.to_string())
+            dht-bootstrap-nodes = (dht_nodes.to_vec())
             [shutdown]
             timeout = (format!("{}s", NODE_SHUTDOWN_TIMEOUT.as_secs()))
         }
@@ -420,7 +430,8 @@ fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
 
 /// Generates the admin token file if it does not exist.
 fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
-    let mut secret = [0; 32];
+    // 128 bits cannot be guessed, and the link to the console still fits on one line.
+    let mut secret = [0; 16];
     getrandom::fill(&mut secret)
         .expect("the operating system's random number generator is available");
     let text = format!("{}\n", hex::encode(secret));
@@ -441,7 +452,7 @@ mod tests {
     use crate::config;
 
     fn args(dir: &Path, nodes: u16, http_port: u16) -> DevArgs {
-        DevArgs { nodes, data_dir: dir.to_owned(), http_port }
+        DevArgs { nodes, data_dir: dir.to_owned(), http_port, admin_port: None }
     }
 
     fn open_error(dir: &Path, nodes: u16, http_port: u16) -> (ExitReason, String) {
@@ -462,17 +473,29 @@ mod tests {
     }
 
     #[test]
+    fn admin_ports_are_fixed_by_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let ports = |args: &DevArgs| -> Vec<_> {
+            DevLayout::open(args).unwrap().nodes.iter().map(|node| node.admin.port()).collect()
+        };
+        assert_eq!(ports(&args(dir.path(), 2, 8080)), [8090, 8091]);
+        let second_cluster = args(dir.path(), 2, 9000);
+        assert!(!ports(&second_cluster).contains(&8090));
+        assert_eq!(ports(&DevArgs { admin_port: Some(9100), ..second_cluster }), [9100, 9101]);
+    }
+
+    #[test]
     fn ports_and_admin_token_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let first = DevLayout::open(&args(dir.path(), 3, 9000)).unwrap();
         let token = fs::read_to_string(first.token_path()).unwrap();
-        let second = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let second = DevLayout::open(&args(dir.path(), 3, 9000)).unwrap();
         let ports = |layout: &DevLayout| -> Vec<_> {
             layout.nodes.iter().flat_map(|node| [node.admin, node.mqtt, node.mosaic]).collect()
         };
         assert_eq!(ports(&first), ports(&second));
         assert_eq!(token, fs::read_to_string(second.token_path()).unwrap());
-        assert_eq!(token.trim().len(), 64);
+        assert_eq!(token.trim().len(), 32);
     }
 
     #[test]
@@ -482,7 +505,7 @@ mod tests {
             let dir = dir.path().join(count.to_string());
             fs::create_dir(&dir).unwrap();
             let layout = DevLayout::open(&args(&dir, count, 8080)).unwrap();
-            layout.write_configs().unwrap();
+            layout.write_configs(&[]).unwrap();
             for node in &layout.nodes {
                 let config = config::load(&node.config_path(), []).unwrap();
                 assert_eq!(config.node.id, node.id);
@@ -558,7 +581,7 @@ mod tests {
     fn oversized_log_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let layout = DevLayout::open(&args(dir.path(), 1, 8080)).unwrap();
-        layout.write_configs().unwrap();
+        layout.write_configs(&[]).unwrap();
         let node = &layout.nodes[0];
         node.open_log().unwrap().set_len(MAX_LOG_BYTES + 1).unwrap();
         assert_eq!(node.open_log().unwrap().metadata().unwrap().len(), 0);

@@ -7,15 +7,13 @@
 //! - [`node_process`]: one `heliograph serve` child process.
 //! - [`readiness`]: waits until all nodes are ready.
 //! - [`supervisor`]: starts, monitors and stops the nodes.
-//! - [`quickstart`]: example commands to paste into a shell.
-//! - [`manifest`]: describes the running cluster to other commands.
+//! - [`quickstart`]: the pages to open and the commands to try.
 //!
 //! Nodes are not restarted automatically, so that users can kill a node and observe the failover.
 //! Send SIGUSR1 to restart stopped nodes.
 
 mod args;
 mod layout;
-mod manifest;
 mod node_process;
 mod ports;
 mod quickstart;
@@ -26,15 +24,19 @@ use std::fs::{File, OpenOptions, TryLockError};
 
 use anyhow::Context as _;
 
+pub(crate) use self::args::DevArgs;
 use self::layout::DevLayout;
-pub(crate) use self::{args::DevArgs, manifest::read_manifest};
 use crate::{
+    cli::{console, context::DevRegistration},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util,
 };
 
 /// The lock file that prevents two `dev` processes from sharing a data directory.
 const LOCK_FILE: &str = "dev.lock";
+/// Number of nodes in the private BitTorrent DHT. With a few nodes, a lookup behaves as in the
+/// public DHT. Each node is one thread.
+const DHT_NODES: usize = 3;
 
 /// An error that prevents `heliograph dev` from starting its local cluster.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +57,15 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
         ports::ensure_free(node.id, node.http, node.peer, node.admin)
             .or_exit(ExitReason::AddressInUse)?;
     }
-    layout.write_configs()?;
+    // `mosaic bootstrap` needs a DHT, and a development cluster must not publish to the public one.
+    let dht = mainline::Testnet::builder(DHT_NODES).build();
+    let dht = dht.context("cannot start the private DHT on 127.0.0.1")?;
+    layout.write_configs(&dht.bootstrap)?;
+    let _registration = DevRegistration::new(&layout.dir).inspect_err(|error| {
+        console::print_stderr(format_args!(
+            "warning: other commands need --data-dir to find this cluster: {error:#}"
+        ));
+    });
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

@@ -35,7 +35,7 @@ pub(super) enum PortInUseError {
     },
     /// A node's admin port is in use.
     #[error("cannot bind admin port {} for node {node} ({source}); stop the process that uses it, \
-         which may be a node from an earlier run", .address.port())]
+         or choose other ports with --admin-port", .address.port())]
     Admin {
         /// The node id.
         node: u16,

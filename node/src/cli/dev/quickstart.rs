@@ -1,58 +1,72 @@
-//! Prints the quickstart instructions when the local cluster is ready.
+//! Prints what to open and what to try when the local cluster is ready.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    io::{self, IsTerminal as _},
+    path::Path,
+};
 
 use super::layout::DevLayout;
-use crate::cli::console::outln;
+use crate::cli::{
+    console::{outln, shell_word},
+    context::ContextArgs,
+};
 
-/// Prints each node's URL and log path, and an example script that sends a message between two
-/// devices.
+/// The name and path of each web page on the client port.
+const PAGES: [(&str, &str); 4] =
+    [("Demo", "/"), ("Radio", "/messages"), ("Mosaic", "/mosaic"), ("API reference", "/docs")];
+/// Commands that work in a new development cluster, without the program name.
+const COMMANDS: [&str; 2] = ["send bob \"hello\"", "receive --device bob --ack"];
+
+/// Prints the cluster's web pages, some commands to try, and the nodes.
 pub(super) fn print(layout: &DevLayout, pids: &BTreeMap<u16, u32>) {
-    outln!("\nThe cluster is ready.\n");
+    outln!("\nThe cluster is ready. Open these pages in a browser:\n");
+    for (name, path) in PAGES {
+        outln!("  {name:13}  {}{path}", layout.nodes[0].http_url());
+    }
+    outln!("  {:13}  {}", "Console", console_link(layout));
+
+    outln!("\nSend an encrypted message from alice to bob in another terminal:\n");
+    // After `cargo run`, the program is not on the PATH, so repeat how it was started.
+    let program = env::args_os().next().unwrap_or_default();
+    let (program, selection) = (shell_word(&program.to_string_lossy()), selection_flag(layout));
+    for command in COMMANDS {
+        outln!("  {program} {command}{selection}");
+    }
+
+    outln!("\nTo test failover, stop a node with kill -9:\n");
     for node in &layout.nodes {
         let pid = pids.get(&node.id).copied().unwrap_or_default();
-        outln!(
-            "  node {}  {}  pid {pid:<8} log {}",
-            node.id,
-            node.http_url(),
-            node.log_path().display()
-        );
+        let (id, url) = (node.id, node.http_url());
+        outln!("  node {id}  {url}  pid {pid:<7}  log {}", short_path(&node.log_path()));
     }
-    outln!("\nTo send a test message, paste this into a shell:\n");
-    for line in render_script(layout).lines() {
-        outln!("  {line}");
-    }
-    outln!("\nTo test failover, stop a node with kill -9. Accepted messages are still delivered.");
-    outln!("To simulate a Meshtastic radio, run `heliograph radio` in a second terminal.");
-    outln!("Press Ctrl-C to stop the cluster. Run the same command to restart it with its data.");
+    outln!("\nPress Ctrl-C to stop the cluster. Its data is kept for the next start.");
 }
 
-/// Renders the example script. The two devices register on different nodes, and the recipient reads
-/// from a third node if there is one.
-fn render_script(layout: &DevLayout) -> String {
-    let url = |index: usize| layout.nodes[index % layout.nodes.len()].http_url();
-    SCRIPT_TEMPLATE
-        .replace("{A}", &url(0))
-        .replace("{B}", &url(1))
-        .replace("{C}", &url(2))
-        .replace("{KEY}", EXAMPLE_PUBLIC_KEY)
+/// Returns the address of the admin console. On a terminal, the address includes the admin token,
+/// which signs the user in. Other output may end up in a log, so it names the token's file instead.
+fn console_link(layout: &DevLayout) -> String {
+    let (url, token_file) = (layout.nodes[0].admin_url(), layout.token_path());
+    match fs::read_to_string(&token_file) {
+        Ok(token) if io::stdout().is_terminal() => format!("{url}/#token={}", token.trim()),
+        _ => format!("{url}/ (the token is in {})", short_path(&token_file)),
+    }
 }
 
-/// The public key from test 1 of RFC 8032. Arbitrary bytes would not be a valid Ed25519 key.
-const EXAMPLE_PUBLIC_KEY: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
+/// Returns the option that makes a command use this cluster. Returns an empty string if commands
+/// use this cluster by default.
+fn selection_flag(layout: &DevLayout) -> String {
+    let context = env::var("HELIOGRAPH_CONTEXT").ok();
+    let default = ContextArgs { context, data_dir: None }.find().ok().flatten();
+    match default.and_then(|context| context.dev) {
+        Some(dev) if dev.dir == layout.dir => String::new(),
+        _ => format!(" --data-dir {}", shell_word(&layout.dir.to_string_lossy())),
+    }
+}
 
-/// The example script, for bash, dash and zsh. It uses the `:` no-op for comments, because
-/// interactive zsh does not support `#` comments.
-const SCRIPT_TEMPLATE: &str = r#"A={A} B={B} C={C} run=$(date +%s)
-call() { curl -sS -H 'Content-Type: application/json' -H "X-MOSA-Timestamp: $(date +%s)" "$@"; echo; }
-key={KEY}
-register() { call $1/api/v1/auth/register -d '{"device_id":"'$2'","public_key":"'$key'"}' | sed 's/.*"api_key":"\([^"]*\)".*/\1/'; }
-: register two devices on different nodes, using an example public key
-alice=$(register $A alice-$run); bob=$(register $B bob-$run)
-: alice sends a message, and "queued" means that a majority of replicas stored it
-call $A/api/v1/messages/send -H "Authorization: Bearer $alice" -d '{"recipient_id":"bob-'$run'","message_id":"m1","priority":"normal","content":"'$(printf 'hello bob' | base64)'"}'
-: bob can receive the message on any node
-call $C/api/v1/messages/receive/bob-$run -H "Authorization: Bearer $bob"
-: bob acknowledges the message on another node, which deletes it
-call $B/api/v1/messages/acknowledge -H "Authorization: Bearer $bob" -d '{"message_ids":["m1"]}'
-call $A/api/v1/messages/receive/bob-$run -H "Authorization: Bearer $bob""#;
+/// Formats a path relative to the working directory, if the path is inside that directory.
+fn short_path(path: &Path) -> String {
+    let relative = env::current_dir().ok().and_then(|dir| path.strip_prefix(dir).ok());
+    relative.unwrap_or(path).display().to_string()
+}

@@ -194,7 +194,6 @@ impl Supervisor<'_> {
                         let node = &self.layout.nodes[index];
                         ensure_ready(node, readiness)?;
                         bar.inc(1);
-                        bar.suspend(|| outln!("  node {} is ready: {}", node.id, node.http_url()));
                     }
                 },
             }

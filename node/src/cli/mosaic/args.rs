@@ -5,12 +5,12 @@ use std::{path::PathBuf, time::Duration};
 use clap::{ArgGroup, Args, Subcommand};
 use heliograph_mosaic_wire::{PublicKey, Reference, ServerRole};
 
-use crate::cli::{cluster::AdminArgs, console::OutputFormat};
+use crate::cli::{cluster::AdminArgs, console::OutputFormat, context::ContextArgs};
 
 /// Arguments of `mosaic`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Without --server, commands connect to the `heliograph dev` cluster in --data-dir. \
+    after_help = "Without --server, commands connect to the running `heliograph dev` cluster. \
          Published records are public for as long as the server keeps them."
 )]
 pub(crate) struct MosaicArgs {
@@ -70,6 +70,11 @@ pub(super) enum MosaicCommand {
     },
     /// Look up which servers a user uses or which URLs a server has, or announce that you use this
     /// server
+    #[command(
+        after_help = "The lists are stored in the BitTorrent distributed hash table (DHT), so \
+        the server must set `mosaic.dht-bootstrap-nodes`. A development cluster runs a private DHT \
+        that other machines cannot reach."
+    )]
     Bootstrap {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
@@ -248,7 +253,7 @@ pub(super) enum UserCommand {
         /// never)
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         ttl: Option<Duration>,
-        /// Public key of the Mosaic user to remove (mopub0…)
+        /// Public key of the Mosaic user to add (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,
         /// Options for connecting to the admin API.
@@ -289,9 +294,9 @@ pub(super) struct ServerArgs {
     /// Public key that the server must authenticate with
     #[arg(long, value_name = "KEY", requires = "server")]
     pub(super) server_key: Option<PublicKey>,
-    /// Data directory of a running `heliograph dev`, used if --server is not set
-    #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
-    pub(super) data_dir: PathBuf,
+    /// The options that select the development cluster to use if `--server` is not set.
+    #[command(flatten)]
+    pub(super) context: ContextArgs,
     /// File with the secret key to authenticate with, required for records that only you may read
     #[arg(long, value_name = "FILE")]
     pub(super) as_key_file: Option<PathBuf>,

@@ -137,6 +137,13 @@ async fn dht_lookup(
             Ok(String::from_utf8(text.to_vec()).ok())
         }
         MosaicMessage::DhtResponse(ResultCode::NOT_FOUND, _) => Ok(None),
+        MosaicMessage::DhtResponse(ResultCode::PERSISTENT_ERROR, _) => Err(ExitError::new(
+            ExitReason::Remote,
+            anyhow!(
+                "the server does not use the BitTorrent DHT: ask its operator to set \
+                 `mosaic.dht-bootstrap-nodes`"
+            ),
+        )),
         MosaicMessage::DhtResponse(outcome, _) | MosaicMessage::Closing(outcome) => {
             rejection_error(outcome).map(|()| None)
         }

@@ -8,10 +8,7 @@ use heliograph_mosaic_wire::{PublicKey, SecretKey};
 use tokio::{net::lookup_host, time::timeout};
 
 use super::args::ServerArgs;
-use crate::{
-    cli::dev,
-    exit::{ExitError, ExitReason, OrExit as _},
-};
+use crate::exit::{ExitError, ExitReason, OrExit as _};
 
 /// The default port of the Mosaic protocol.
 const DEFAULT_PORT: u16 = 1320;
@@ -23,7 +20,7 @@ pub(super) async fn connect(
     args: &ServerArgs,
     client_key: Option<&SecretKey>,
 ) -> Result<MosaicConnection, ExitError> {
-    let (urls, server_key) = server_endpoints(args)?;
+    let (urls, server_key) = server_endpoints(args).or_exit(ExitReason::Configuration)?;
     let mut last_error = anyhow!("no server specified");
     for url in &urls {
         let attempt = async {
@@ -46,24 +43,14 @@ pub(super) async fn connect(
 
 /// Returns the server URLs and public key, from the command line or from a running
 /// `heliograph dev`.
-fn server_endpoints(args: &ServerArgs) -> Result<(Vec<String>, PublicKey), ExitError> {
+fn server_endpoints(args: &ServerArgs) -> anyhow::Result<(Vec<String>, PublicKey)> {
     if let Some(server_key) = args.server_key {
         return Ok((args.server.clone(), server_key));
     }
-    let dir = &args.data_dir;
-    let manifest = dev::read_manifest(dir).or_exit(ExitReason::Configuration)?;
-    let endpoints = manifest.and_then(|cluster| {
-        let urls = cluster.nodes.into_iter().map(|node| node.mosaic_url).collect();
-        Some((urls, cluster.mosaic_key?.parse().ok()?))
-    });
-    let missing = || {
-        anyhow!(
-            "no `heliograph dev` with Mosaic support is running in {}: start it in another \
-             terminal, or specify a server with --server and --server-key",
-            dir.display()
-        )
-    };
-    endpoints.ok_or_else(missing).or_exit(ExitReason::Configuration)
+    let dev = args.context.dev_cluster("--server and --server-key")?;
+    let key = dev.mosaic_key.as_ref().and_then(|key| key.parse().ok());
+    let key = key.context("the development cluster has no Mosaic key: restart `heliograph dev`")?;
+    Ok((dev.urls(|node| &node.mosaic_url), key))
 }
 
 /// Resolves a Mosaic URL to a socket address. The flag is `true` for TCP and `false` for QUIC.

@@ -70,7 +70,7 @@ async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
     print_banner(args, &setup, radio.node_numbers());
     let upstream = if args.listen.is_some() { "bridge" } else { "node" };
     let mut console = RadioConsole {
-        auto_reply: args.auto_reply.clone(),
+        auto_reply: (!args.no_auto_reply).then(|| args.auto_reply.clone()),
         last_sender: None,
         upstream,
         is_online: false,
@@ -110,14 +110,13 @@ fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
         );
     }
     outln!();
-    match &args.auto_reply {
-        Some(_) => {
-            outln!(
-                "The radio replies to each message automatically. Lines that you type go to the \
-                 last sender."
-            )
-        }
-        None => outln!("Received messages appear here. To reply, type a line and press Enter."),
+    if args.no_auto_reply {
+        outln!("Received messages appear here. To reply, type a line and press Enter.");
+    } else {
+        outln!(
+            "The radio replies to each message automatically. Lines that you type go to the last \
+             sender."
+        );
     }
     outln!("Press Ctrl-C to stop.\n");
 }

@@ -10,7 +10,7 @@ use heliograph_mesh_sim::Seed;
 
 use super::RadioArgs;
 use crate::{
-    cli::dev,
+    cli::context::{DEFAULT_DATA_DIR, DevCluster},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
 };
@@ -18,17 +18,10 @@ use crate::{
 /// The file that keeps the radio's identity across runs: a 32-byte secret in hexadecimal.
 const KEY_FILE: &str = "radio.key";
 
-/// An error that prevents `heliograph radio` from finding the cluster or from loading the simulated
-/// radio's key.
+/// An error that prevents `heliograph radio` from loading the simulated radio's key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum SetupError {
-    /// No `heliograph dev` cluster is running in the data directory.
-    #[error(
-        "`heliograph dev` is not running in {0}: start it in another terminal, or specify a \
-         node with --url"
-    )]
-    DevNotRunning(PathBuf),
     /// The simulated radio's key file does not contain 32 bytes in hexadecimal.
     #[error("{0} is not a valid radio key: remove it to generate a new key")]
     InvalidKeyFile(PathBuf),
@@ -46,31 +39,20 @@ pub(super) struct RadioSetup {
 impl RadioSetup {
     /// Resolves the URLs and loads the radio's key, based on the command-line arguments.
     pub(super) fn from_args(args: &RadioArgs) -> Result<Self, ExitError> {
-        let dir = &args.data_dir;
-        let (mqtt_urls, http_url) = match (&args.listen, args.url.is_empty()) {
+        let web_app = |dev: &DevCluster| dev.nodes.first().map(|node| node.http_url.clone());
+        let (mqtt_urls, http_url, dir) = if args.url.is_empty() && args.listen.is_none() {
+            let dev = args.context.dev_cluster("--url").or_exit(ExitReason::Configuration)?;
+            (dev.urls(|node| &node.mqtt_url), web_app(&dev), dev.dir)
+        } else {
             // With `--listen`, `heliograph-bridge` connects to the cluster on behalf of the
             // simulated radio, so the radio needs no MQTT URL.
-            (Some(_), _) => {
-                (Vec::new(), endpoints_from_dev(dir).ok().and_then(|(_, http_url)| http_url))
-            }
-            (None, true) => endpoints_from_dev(dir)?,
-            (None, false) => (args.url.clone(), None),
+            let dir = args.context.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+            let dev = args.listen.and_then(|_| DevCluster::open(&dir).ok());
+            (args.url.clone(), dev.as_ref().and_then(web_app), dir)
         };
-        let seed = Seed { identity: load_or_create_key(dir)?, run: random_bytes() };
+        let seed = Seed { identity: load_or_create_key(&dir)?, run: random_bytes() };
         Ok(Self { mqtt_urls, http_url, seed })
     }
-}
-
-/// Returns the MQTT URLs of a running `heliograph dev`, and the HTTP URL of its first node.
-fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, Option<String>), ExitError> {
-    let Some(cluster) = dev::read_manifest(dir).ok().flatten() else {
-        return Err(ExitError::new(
-            ExitReason::Configuration,
-            SetupError::DevNotRunning(dir.to_owned()),
-        ));
-    };
-    let http_url = cluster.nodes.first().map(|node| node.http_url.clone());
-    Ok((cluster.nodes.into_iter().map(|node| node.mqtt_url).collect(), http_url))
 }
 
 /// Loads the secret from which radio identities are derived, generating it on first use.

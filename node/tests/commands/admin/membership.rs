@@ -6,7 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Output, Stdio},
     time::Duration,
 };
 
@@ -26,7 +26,7 @@ struct NodeProcess {
 impl NodeProcess {
     fn start(log: &Path, config: &str, settings: &[(&str, &str)]) -> Self {
         let file = fs::File::options().create(true).append(true).open(log).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut command = support::command();
         command.args(["serve", "--config", config]).envs(settings.iter().copied());
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn();
         Self { child: child.unwrap(), log: log.to_owned() }

@@ -5,7 +5,6 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     net::TcpStream,
-    process::Command,
     time::Duration,
 };
 
@@ -281,7 +280,7 @@ fn replica_moves_finish_after_target_disk_repair() {
         eventually_blocking(TIMEOUT, || serde_json::from_slice(&run(&replace).stdout));
     let token = dir.path().join("join-token");
     fs::write(&token, replaced["token"].as_str().unwrap()).unwrap();
-    let mut serve = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut serve = support::command();
     serve.args(["serve", "--config", &nodes[2].config]);
     serve.env("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", &token);
     let log = dir.path().join("log-3");

@@ -51,7 +51,7 @@ impl HttpsNode {
 
     /// Builds a client command with the URL, device, key file and CA arguments set.
     fn client_command(&self, command: &str, device: &str, ca: &str) -> Command {
-        let mut cmd = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut cmd = support::command();
         cmd.args(command.split(' '))
             .args(["--url", &self.url, "--device", device, "--output", "json"])
             .arg("--key-file")

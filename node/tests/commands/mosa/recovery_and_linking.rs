@@ -42,7 +42,7 @@ impl Gateway {
 
     /// Builds a client command that runs as `device` with the key file named `key`.
     fn command(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Command {
-        let mut client = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut client = support::command();
         client.args(command).args(["--url", &self.url, "--device", device, "--output", "json"]);
         client.arg("--key-file").arg(self.dir.path().join(format!("{key}.key"))).args(args);
         client.stdin(Stdio::null());

@@ -85,7 +85,11 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
         ("HELIOGRAPH_MOSAIC__URLS", r#"["mosaic://relay.example.org"]"#),
     ];
     let mut clusters = [
-        DevCluster::start(source.path(), 1),
+        DevCluster::start_with_env(
+            source.path(),
+            1,
+            &[("HELIOGRAPH_MOSAIC__DHT_BOOTSTRAP_NODES", "[]")],
+        ),
         DevCluster::start_with_env(target.path(), 1, &settings),
     ];
     clusters.iter_mut().for_each(|cluster| drop(cluster.wait_until_ready()));
@@ -126,7 +130,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
 
     // Publish a DHT bootstrap record, so that others can find the user's new server by public key.
     let (code, _, error) = mosaic(source, "bootstrap --key-file", &[key]);
-    assert!(code == Some(8) && error.contains("does not support this request"), "{error}");
+    assert!(code == Some(8) && error.contains("`mosaic.dht-bootstrap-nodes`"), "{error}");
     let (code, _, error) = mosaic(target, "bootstrap --key-file", &[key]);
     assert_eq!(code, Some(0), "{error}");
     let (_, output, error) = mosaic(target, "bootstrap", &[&user]);
@@ -136,6 +140,26 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert_eq!(code, Some(0), "{error}");
     let (_, listed, error) = mosaic(target, "user list", &[]);
     assert!(listed.contains(&user) && listed.contains("open to all users"), "{listed}{error}");
+}
+
+#[test]
+fn dev_cluster_has_private_dht_and_home_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = crate::support::HttpClient::new(&dev.wait_until_ready()[0].url);
+    let (data_dir, key) = (dir.path().to_str().unwrap(), dir.path().join("me.key"));
+    let key_file = ["--key-file", key.to_str().unwrap()];
+    let user = utf8(&heliograph(&[&["mosaic", "key"], &key_file[..]].concat()).stdout);
+    let server = server_key_and_addresses(dir.path()).0.to_string();
+    for args in [&key_file[..], &[user.trim()]] {
+        let output = heliograph(&[&["mosaic", "bootstrap", "--data-dir", data_dir], args].concat());
+        assert!(utf8(&output.stdout).starts_with(&server), "{output:?}");
+    }
+
+    assert_eq!(node.get(&format!("/mosaic?key={}", user.trim()), "").unwrap().0, 303);
+    let page = node.get("/mosaic?key=//example.org", "").unwrap().1;
+    let page = page.as_str().unwrap();
+    assert!(page.contains("This is not a public key") && page.contains(&server), "{page}");
 }
 
 /// Returns the cluster's Mosaic server key and the Mosaic addresses of its nodes.

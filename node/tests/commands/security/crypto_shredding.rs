@@ -6,7 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Output, Stdio},
     time::Instant,
 };
 
@@ -71,7 +71,7 @@ impl SingleNode {
     }
 
     fn run_client(&self, command: &str, device: &str, args: &[&str]) -> Output {
-        let mut cmd = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+        let mut cmd = support::command();
         cmd.args([command, "--url", &self.url, "--device", device, "--output", "json"])
             .arg("--key-file")
             .arg(self.dir.path().join(format!("{device}.key")))

@@ -246,7 +246,7 @@ impl ObjectStore {
     }
 
     fn run(&self, key: &str, args: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_heliograph"))
+        support::command()
             .args(args)
             .env("AWS_ENDPOINT_URL", &self.url)
             .env("AWS_ACCESS_KEY_ID", key)

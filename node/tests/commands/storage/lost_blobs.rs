@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
+    process::{Output, Stdio},
     time::Duration,
 };
 
@@ -109,7 +109,7 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     assert!(utf8(&carol(&["receive"]).stdout).contains("the server lost the content"));
     let follow = ["receive", "--follow", "--output", "json", "--device", "carol", "--key-file"];
     let follow = [&follow[..], &[key_file.to_str().unwrap(), "--url", &nodes[2].url]].concat();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let mut command = support::command();
     let mut follower =
         support::TestProcess(command.args(follow).stdout(Stdio::piped()).spawn().unwrap());
     let frame = BufReader::new(follower.0.stdout.take().unwrap()).lines().next().unwrap();
