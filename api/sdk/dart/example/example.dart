@@ -1,4 +1,4 @@
-// Alice sends Bob an encrypted message. Start a local cluster with `heliograph dev` first.
+// Dana sends Erin an encrypted message. Start a local cluster with `heliograph dev` first.
 
 import 'package:heliograph/heliograph.dart';
 
@@ -10,15 +10,15 @@ Future<Client> connect(String id) =>
     Client.connect(urls, id, store: DirectoryStore('keys/$id'), crypto: OpenSslCrypto());
 
 Future<void> main() async {
-  final (alice, bob) = (await connect('alice'), await connect('bob'));
-  await alice.addContact(bob.contact);
-  await bob.addContact(alice.contact);
+  final (dana, erin) = (await connect('dana'), await connect('erin'));
+  await dana.addContact(erin.contact);
+  await erin.addContact(dana.contact);
 
-  await alice.send('bob', 'Hello, Bob!');
-  final message = await bob.messages().first;
+  await dana.send('erin', 'Hello, Erin!');
+  final message = await erin.messages().first;
   if (message is Message) print('${message.sender}: ${message.text}');
   await message.ack();
 
-  await alice.close();
-  await bob.close();
+  await dana.close();
+  await erin.close();
 }
