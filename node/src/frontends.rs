@@ -18,7 +18,7 @@ use heliograph_mosaic::{self as mosaic, MosaicFrontend};
 pub(crate) use heliograph_mosaic::{InboxPolicy, StorageLimits, UserPolicy};
 use heliograph_server::{Frontend, HealthFrontend, Security};
 pub(crate) use heliograph_web::OperatorInfo;
-use heliograph_web::WebFrontend;
+use heliograph_web::{EnabledFrontends, WebFrontend};
 use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
@@ -224,8 +224,11 @@ fn build_mesh(config: mesh::MeshConfig) -> Result<MeshFrontend, ExitError> {
 }
 
 fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
-    let has_mesh = config.mesh.listen.is_some();
-    WebFrontend::new(&config.operator, has_mesh)
+    let frontends = EnabledFrontends {
+        mesh: config.mesh.listen.is_some(),
+        mosaic: config.mosaic.listen.is_some(),
+    };
+    WebFrontend::new(&config.operator, frontends)
         .context("`operator`")
         .or_exit(ExitReason::Configuration)
 }

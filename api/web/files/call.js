@@ -7,7 +7,7 @@ export class Call extends EventTarget {
     this.phone = phone;
     this.peer = peer;
     this.pendingCandidates = [];
-    phone.addEventListener("signal", ({ detail }) => this.handleSignal(detail));
+    phone.onSignal = (_, bytes) => this.handleSignal(JSON.parse(new TextDecoder().decode(bytes)));
   }
 
   async start() {
@@ -39,7 +39,7 @@ export class Call extends EventTarget {
   // ended while the browser was asking for permission.
   async connect() {
     const attempt = (this.attempt = {});
-    const iceServers = await this.phone.fetchIceServers();
+    const iceServers = await this.phone.client.iceServers();
     const localStream = await navigator.mediaDevices.getUserMedia({ audio: true, video: { width: 320, height: 240 } });
     if (this.attempt !== attempt) {
       for (const track of localStream.getTracks()) track.stop();
@@ -67,7 +67,7 @@ export class Call extends EventTarget {
   }
 
   sendSignal(signal) {
-    return this.phone.sendSignal(this.peer.id, signal);
+    return this.phone.client.sendSignal(this.peer.id, JSON.stringify(signal));
   }
 
   stop() {

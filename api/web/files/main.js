@@ -1,11 +1,12 @@
 // The home page. Shows the relay's health and address, and runs two demo phones that are connected
-// to different nodes.
+// to different nodes. Each phone is a client of the TypeScript SDK (api/sdk/typescript).
 
+import { toBase64 } from "./bytes.js";
 import { Call } from "./call.js";
 import { $, createElement } from "./dom.js";
-import { Phone } from "./phone.js";
 import { errorMessage } from "./errors.js";
 import { translate } from "./i18n.js";
+import { Client, MemoryStore } from "./sdk/index.js";
 
 // The URL of this page. An invitation token arrives in the URL fragment, which is never sent to a
 // server.
@@ -14,6 +15,17 @@ const inviteToken = new URLSearchParams(location.hash.slice(1)).get("invited");
 const gatewayUrl = inviteToken ? `${baseUrl}/invited/${encodeURIComponent(inviteToken)}` : baseUrl;
 // Interval between health checks, and the timeout of each check.
 const POLL_INTERVAL_MS = 5000;
+// Time for which the demo phones retry a request. It covers a leader election, and is short enough
+// for a visitor to wait for the error.
+const RETRY_MS = 12_000;
+// An encrypted file has a name but no media type, so the demo recognizes images by their extension.
+const IMAGE_TYPES = new Map([
+  ...["avif", "bmp", "gif", "jpeg", "png", "webp"].map((extension) => [extension, `image/${extension}`]),
+  ["jpg", "image/jpeg"],
+  ["svg", "image/svg+xml"],
+]);
+
+const isLoopback = (hostname) => /^((.+\.)?localhost\.?|127(\.\d+){3}|\[::1\])$/.test(hostname);
 
 const HEALTH_LABELS = {
   online: translate("health_online"),
@@ -52,16 +64,21 @@ function showAddress() {
 }
 
 function showRegistration({ registration }) {
-  $("#qr-code").src = `${baseUrl}/page/code.svg?text=${encodeURIComponent(gatewayUrl)}`;
-  const isLocal = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
+  // A loopback address does not work on the phone that would scan the QR code.
+  const isLocal = isLoopback(location.hostname);
+  if (!isLocal) {
+    $("#qr-code").src = `${baseUrl}/page/code.svg?text=${encodeURIComponent(gatewayUrl)}`;
+    $("#qr-code").hidden = false;
+  }
   const policy = inviteToken ? translate("invited") : REGISTRATION_LABELS[registration];
   $("#registration").textContent = isLocal ? `${policy} ${translate("local_only")}` : policy;
 }
 
 // Returns an image element for an image file, or a download link for any other file.
 function renderFile(file, list) {
-  const url = URL.createObjectURL(file);
-  if (!file.type.startsWith("image/")) {
+  const type = IMAGE_TYPES.get(file.name.split(".").pop().toLowerCase());
+  const url = URL.createObjectURL(new Blob([file], { type: type ?? "application/octet-stream" }));
+  if (!type) {
     const link = createElement("a", file.name);
     Object.assign(link, { href: url, download: file.name });
     return link;
@@ -119,12 +136,11 @@ function initCallControls(view, phone, peer) {
   return callButton;
 }
 
+// Returns a phone's view, and sets the callbacks with which the phone updates that view.
 function renderPhone(phone, peer, features) {
   const view = $("#phone").content.cloneNode(true).firstElementChild;
   const [list, form, connectionStatus] = [$(".message-list", view), $("form", view), $(".connection-status", view)];
-  const { host } = new URL(phone.node);
   const names = { self: phone.name, peer: peer.name };
-  const statusByMessageId = new Map();
   $("h3", view).textContent = list.ariaLabel = phone.name;
   $("label", view).textContent = translate("compose_from_to", names);
   $(".file span", view).textContent = translate("send_file", names);
@@ -152,32 +168,38 @@ function renderPhone(phone, peer, features) {
     addMessage(renderFile(file, list), translate("encrypted_bytes", { count: file.size }), note, isOutgoing);
   const callButton = initCallControls(view, phone, peer);
   callButton.hidden = !features.calls;
-  const setOnline = (isOnline) => {
-    connectionStatus.textContent = isOnline ? translate("connected", { host }) : translate("connecting", { host });
-    for (const control of [...form.elements, callButton]) control.disabled = !isOnline;
+  let { host } = new URL(phone.urls[0]);
+  phone.onConnectionChange = (url) => {
+    if (url) host = new URL(url).host;
+    connectionStatus.textContent = url ? translate("connected", { host }) : translate("connecting", { host });
+    for (const control of [...form.elements, callButton]) control.disabled = !url;
   };
-  setOnline(false);
-  phone.addEventListener("online", () => setOnline(true));
-  phone.addEventListener("offline", () => setOnline(false));
-  phone.addEventListener("message", ({ detail }) =>
-    addMessage(detail.text, detail.content, translate("from", names), false),
-  );
-  phone.addEventListener("file", ({ detail }) => addFile(detail.file, translate("from", names), false));
-  phone.addEventListener("accepted", ({ detail }) => {
-    const status = statusByMessageId.get(detail.message_id);
-    if (status) status.textContent = translate("sent");
-  });
-  phone.addEventListener("error", ({ detail }) => {
-    const status = statusByMessageId.get(detail.message_id);
-    if (status) status.textContent = errorMessage(detail);
-  });
+  phone.onConnectionChange(undefined);
+  phone.onMessage = async (message) => {
+    const note = translate("from", names);
+    const showError = (error) => addMessage(errorMessage(error), "", note, false);
+    try {
+      if (message.type === "message") addMessage(message.text, toBase64(message.envelope), note, false);
+      if (message.type === "file") addFile(await phone.client.downloadFile(message), note, false);
+      if (message.type === "unreadable") showError({ code: message.reason, message: message.detail });
+    } catch (error) {
+      showError(error);
+    }
+  };
+  let lastSend = Promise.resolve();
   form.onsubmit = async (event) => {
     event.preventDefault();
     const text = form.text.value.trim();
     if (!text) return;
     form.text.value = "";
-    const frame = await phone.send(peer.id, text);
-    statusByMessageId.set(frame.message_id, addMessage(text, frame.content, translate("sending"), true));
+    const id = crypto.randomUUID();
+    const envelope = await phone.client.encrypt(peer.id, id, text);
+    const status = addMessage(text, toBase64(envelope), translate("sending"), true);
+    // Messages keep their order only if each send waits for the previous send.
+    lastSend = lastSend
+      .then(() => phone.client.send(peer.id, text, { id }))
+      .then(() => translate("sent"), errorMessage)
+      .then((result) => (status.textContent = result));
   };
   $("input[type=file]", view).onchange = async ({ target }) => {
     const [file] = target.files;
@@ -185,7 +207,8 @@ function renderPhone(phone, peer, features) {
     if (!file) return;
     const status = addFile(file, translate("sending"), true);
     try {
-      await phone.sendFile(peer.id, file, (progress) => (status.textContent = `${Math.floor(100 * progress)} %`));
+      const onProgress = (done, total) => (status.textContent = `${Math.floor((100 * done) / total)} %`);
+      await phone.client.sendFile(peer.id, file, { onProgress });
       status.textContent = translate("sent");
     } catch (error) {
       status.textContent = errorMessage(error);
@@ -194,10 +217,46 @@ function renderPhone(phone, peer, features) {
   return view;
 }
 
+// Returns the name that the relay puts into its registration challenges. The SDK normally rejects a
+// name that differs from the URL's host. The demo can trust any name, because the same relay served
+// this page and the phones' keys are used nowhere else.
+async function fetchGatewayName(urls) {
+  const headers = { "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)) };
+  for (const url of urls) {
+    try {
+      const options = { headers, signal: AbortSignal.timeout(POLL_INTERVAL_MS) };
+      const response = await fetch(`${url}/api/v1/auth/challenge?device_id=page`, options);
+      return (await response.json()).text.split("\n")[0];
+    } catch {
+      // Try the next node. If no node responds, the registration reports the problem.
+    }
+  }
+}
+
+async function registerPhone(phone) {
+  phone.client = await Client.connect(phone.urls, phone.id, new MemoryStore(), {
+    gatewayName: await fetchGatewayName(phone.urls),
+    retryMs: RETRY_MS,
+    onConnectionChange: phone.onConnectionChange,
+    onSignal: phone.onSignal,
+  });
+}
+
+// Shows the messages that a phone receives from the other phone, and acknowledges all messages.
+async function receive(phone, peer) {
+  for await (const message of phone.client.messages()) {
+    if (message.sender === peer.id) await phone.onMessage(message);
+    // If this fails, the message only stays on the relay until it expires.
+    message.ack().catch(() => {});
+  }
+}
+
 async function startPhones(capabilities) {
-  const showNotice = (text) => ($("#demo-description").textContent = text);
-  // The demo phones need open registration. They do not sign their registration, and an invitation
-  // is meant for the visitor's real phone.
+  const showNotice = (text) => {
+    $("#demo-description").textContent = text;
+    document.body.classList.add("without-demo");
+  };
+  // The demo is for relays that anyone can use. An invitation is meant for the visitor's real phone.
   if (capabilities.registration !== "open") {
     return showNotice(translate("demo_registration_restricted"));
   }
@@ -206,17 +265,24 @@ async function startPhones(capabilities) {
   }
   const nodes = (capabilities.nodes ?? []).map((url) => url.replace(/^ws/, "http").replace(/\/ws$/, ""));
   const normalizedHost = (address) => new URL(address).host.replace("localhost", "127.0.0.1");
-  const otherNode = nodes.find((node) => normalizedHost(node) !== normalizedHost(baseUrl)) ?? baseUrl;
-  const [alice, bob] = [new Phone("Alice", gatewayUrl), new Phone("Bob", gatewayUrl.replace(baseUrl, otherNode))];
+  const otherNodes = nodes.filter((node) => normalizedHost(node) !== normalizedHost(baseUrl));
+  // The phones start on different nodes, and move to the next node if theirs fails.
+  const createPhone = (name, urls) => ({
+    name,
+    id: `page-${name.toLowerCase()}-${crypto.randomUUID()}`,
+    urls: urls.map((url) => gatewayUrl.replace(baseUrl, url)),
+  });
+  const [alice, bob] = [createPhone("Alice", [baseUrl, ...otherNodes]), createPhone("Bob", [...otherNodes, baseUrl])];
   const { files_enabled: files = true, live_frames_enabled: calls = true } = capabilities;
   $("#phones").append(renderPhone(alice, bob, { files, calls }), renderPhone(bob, alice, { files, calls }));
+  const showFailure = (error) => showNotice(translate("demo_failed", { reason: errorMessage(error) }));
   try {
-    await Promise.all([alice.start(), bob.start()]);
+    await Promise.all([registerPhone(alice), registerPhone(bob)]);
+    await Promise.all([alice.client.addContact(bob.client.contact), bob.client.addContact(alice.client.contact)]);
   } catch (error) {
-    return showNotice(translate("demo_failed", { reason: errorMessage(error) }));
+    return showFailure(error);
   }
-  alice.addContact(bob);
-  bob.addContact(alice);
+  Promise.all([receive(alice, bob), receive(bob, alice)]).catch(showFailure);
 }
 
 showAddress();

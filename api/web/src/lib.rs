@@ -2,8 +2,11 @@
 //!
 //! The home page describes the relay, shows its health and explains how to connect a phone. It also
 //! runs a demo in which two simulated phones talk through two nodes. If the mesh frontend is
-//! enabled, a second page sends messages to radios. All files are embedded in the binary, with no
-//! build step and no third-party resources.
+//! enabled, a second page sends messages to radios.
+//!
+//! All files are embedded in the binary, and none comes from a third party. The demo uses the
+//! TypeScript SDK, whose compiled files are committed in `api/sdk/typescript/dist`. Building this
+//! crate therefore does not need Node.js.
 //!
 //! # Example
 //!
@@ -11,18 +14,18 @@
 //! validated when the pages are rendered.
 //!
 //! ```
-//! use heliograph_web::{OperatorInfo, OperatorInfoError, WebFrontend};
+//! use heliograph_web::{EnabledFrontends, OperatorInfo, OperatorInfoError, WebFrontend};
 //!
 //! let mut operator = OperatorInfo {
 //!     name: Some("Valley Relay".to_owned()),
 //!     contact: Some("admin@example.org".to_owned()),
 //!     ..OperatorInfo::default()
 //! };
-//! let mesh_enabled = true;
-//! let frontend = WebFrontend::new(&operator, mesh_enabled)?;
+//! let frontends = EnabledFrontends { mesh: true, mosaic: false };
+//! let frontend = WebFrontend::new(&operator, frontends)?;
 //!
 //! operator.contact = Some("javascript:alert(1)".to_owned());
-//! let error = WebFrontend::new(&operator, mesh_enabled).unwrap_err();
+//! let error = WebFrontend::new(&operator, frontends).unwrap_err();
 //! assert_eq!(error, OperatorInfoError::InvalidContact);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -63,18 +66,32 @@ const MAX_QR_TEXT_BYTES: usize = 200;
 const ASSETS: &[Asset] = &[
     ("style.css", "text/css; charset=utf-8", include_bytes!("../files/style.css")),
     ("main.js", JAVASCRIPT, include_bytes!("../files/main.js")),
-    ("phone.js", JAVASCRIPT, include_bytes!("../files/phone.js")),
     ("call.js", JAVASCRIPT, include_bytes!("../files/call.js")),
     ("bytes.js", JAVASCRIPT, include_bytes!("../files/bytes.js")),
     ("dom.js", JAVASCRIPT, include_bytes!("../files/dom.js")),
     ("errors.js", JAVASCRIPT, include_bytes!("../files/errors.js")),
-    ("hpke.js", JAVASCRIPT, include_bytes!("../files/hpke.js")),
     ("i18n.js", JAVASCRIPT, include_bytes!("../files/i18n.js")),
     ("icon.svg", "image/svg+xml", include_bytes!("../files/icon.svg")),
     ("icon-192.png", "image/png", include_bytes!("../files/icon-192.png")),
     ("icon-512.png", "image/png", include_bytes!("../files/icon-512.png")),
     // This app icon has square corners, because phones crop it to their own icon shape.
     ("icon-full.png", "image/png", include_bytes!("../files/icon-full.png")),
+];
+/// The modules of the TypeScript SDK that run in browsers.
+const SDK_ASSETS: &[Asset] = &[
+    ("sdk/bytes.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/bytes.js")),
+    ("sdk/client.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/client.js")),
+    ("sdk/connection.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/connection.js")),
+    ("sdk/contact.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/contact.js")),
+    ("sdk/errors.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/errors.js")),
+    ("sdk/files.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/files.js")),
+    ("sdk/hpke.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/hpke.js")),
+    ("sdk/identity.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/identity.js")),
+    ("sdk/index.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/index.js")),
+    ("sdk/messages.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/messages.js")),
+    ("sdk/relay.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/relay.js")),
+    ("sdk/scope.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/scope.js")),
+    ("sdk/store.js", JAVASCRIPT, include_bytes!("../../sdk/typescript/dist/store.js")),
 ];
 /// Additional assets of the messaging page.
 const MESSAGING_ASSETS: &[Asset] = &[
@@ -108,6 +125,15 @@ const MESSAGING_ASSETS: &[Asset] = &[
 ];
 type Asset = (&'static str, &'static str, &'static [u8]);
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The optional frontends that have a web page. The home page links to the enabled ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EnabledFrontends {
+    /// Whether the Meshtastic frontend is enabled. The web app then includes the messaging page.
+    pub mesh: bool,
+    /// Whether the Mosaic frontend is enabled. That frontend serves its own pages.
+    pub mosaic: bool,
+}
 
 /// The frontend that serves the web app.
 #[derive(Debug)]
@@ -143,17 +169,20 @@ impl Frontend for WebFrontend {
 }
 
 impl WebFrontend {
-    /// Renders the web app in all languages. Includes the messaging page if `mesh_enabled` is set.
+    /// Renders the web app in all languages.
     ///
     /// # Errors
     /// Returns an [`OperatorInfoError`] if the operator's contact or map tile URL is invalid.
-    pub fn new(operator: &OperatorInfo, mesh_enabled: bool) -> Result<Self, OperatorInfoError> {
-        let pages = LocalizedPage::render_all(operator, mesh_enabled)?;
+    pub fn new(
+        operator: &OperatorInfo,
+        frontends: EnabledFrontends,
+    ) -> Result<Self, OperatorInfoError> {
+        let pages = LocalizedPage::render_all(operator, frontends)?;
         let server = operator.tile_origin()?.unwrap_or_default();
         let policy = CONTENT_SECURITY_POLICY
             .replace(IMG_SRC_DIRECTIVE, &format!("{IMG_SRC_DIRECTIVE} {server}"));
         let map_csp = HeaderValue::try_from(policy).expect("the tile server's host name is ASCII");
-        Ok(Self { pages, mesh_enabled, map_csp })
+        Ok(Self { pages, mesh_enabled: frontends.mesh, map_csp })
     }
 
     fn localized_page(&self, request: &Parts) -> &LocalizedPage {
@@ -222,7 +251,7 @@ async fn qr_code(Query(params): Query<QrCodeParams>) -> Result<HttpResponse, Pro
 
 /// Returns all static assets for the enabled pages.
 fn assets(mesh_enabled: bool) -> impl Iterator<Item = &'static Asset> {
-    ASSETS.iter().chain(MESSAGING_ASSETS.iter().filter(move |_| mesh_enabled))
+    ASSETS.iter().chain(SDK_ASSETS).chain(MESSAGING_ASSETS.iter().filter(move |_| mesh_enabled))
 }
 
 /// Renders a QR code as one SVG path, with the quiet zone that the standard requires.

@@ -6,7 +6,7 @@ use askama::Template;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::{OperatorInfo, OperatorInfoError, assets};
+use crate::{EnabledFrontends, OperatorInfo, OperatorInfoError, assets};
 
 /// Language codes (BCP 47) and their translations. The first is the default.
 const TRANSLATIONS: [(&str, &str); 5] = [
@@ -30,7 +30,7 @@ struct PageValues<'a> {
     translations_json: String,
     operator: &'a OperatorInfo,
     operator_html: String,
-    mesh_enabled: bool,
+    frontends: EnabledFrontends,
 }
 
 impl PageValues<'_> {
@@ -68,17 +68,17 @@ impl LocalizedPage {
     /// Renders the web app in every supported language.
     pub(crate) fn render_all(
         operator: &OperatorInfo,
-        mesh_enabled: bool,
+        frontends: EnabledFrontends,
     ) -> Result<Vec<Self>, OperatorInfoError> {
         let texts = TRANSLATIONS.into_iter();
-        texts.map(|(language, texts)| Self::new(language, texts, operator, mesh_enabled)).collect()
+        texts.map(|(language, texts)| Self::new(language, texts, operator, frontends)).collect()
     }
 
     fn new(
         language: &'static str,
         file: &str,
         operator: &OperatorInfo,
-        mesh_enabled: bool,
+        frontends: EnabledFrontends,
     ) -> Result<Self, OperatorInfoError> {
         let texts = parse_translations(file);
         let name = operator.name.as_deref().unwrap_or(DEFAULT_NAME);
@@ -89,7 +89,7 @@ impl LocalizedPage {
             translations_json: file.replace('<', "\\u003c"),
             operator,
             operator_html: operator.render_html(&texts["contact"], &texts["terms"])?,
-            mesh_enabled,
+            frontends,
         };
         let manifest = json!({
             "id": "heliograph",
@@ -106,8 +106,8 @@ impl LocalizedPage {
                 { "src": "icon-full.png", "sizes": "512x512", "type": "image/png", "purpose": "maskable" },
             ],
         });
-        let pages = ["./", "messages"].into_iter().take(1 + usize::from(mesh_enabled));
-        let files = assets(mesh_enabled).map(|(file, ..)| format!("page/{file}"));
+        let pages = ["./", "messages"].into_iter().take(1 + usize::from(frontends.mesh));
+        let files = assets(frontends.mesh).map(|(file, ..)| format!("page/{file}"));
         let files: Vec<String> = pages.map(String::from).chain(files).collect();
         let page = json!({ "name": name, "notification": texts["notification"], "files": files });
         Ok(Self {
@@ -143,7 +143,7 @@ mod tests {
     ];
 
     fn render_pages(operator: &OperatorInfo) -> Vec<LocalizedPage> {
-        LocalizedPage::render_all(operator, true).unwrap()
+        LocalizedPage::render_all(operator, EnabledFrontends { mesh: true, mosaic: true }).unwrap()
     }
 
     fn text(bytes: &Bytes) -> &str {
@@ -212,14 +212,37 @@ mod tests {
     }
 
     #[test]
-    fn messaging_page_is_linked_only_when_mesh_is_enabled() {
-        for mesh_enabled in [false, true] {
-            for page in LocalizedPage::render_all(&OperatorInfo::default(), mesh_enabled).unwrap() {
-                let link = text(&page.index).contains("<a href=\"messages?");
+    fn pages_of_optional_frontends_are_linked_only_when_enabled() {
+        for (mesh, mosaic) in [(false, false), (false, true), (true, false), (true, true)] {
+            let frontends = EnabledFrontends { mesh, mosaic };
+            for page in LocalizedPage::render_all(&OperatorInfo::default(), frontends).unwrap() {
+                let links = ["messages?", "mosaic?", "docs\""]
+                    .map(|path| text(&page.index).contains(&format!("<a href=\"{path}")));
+                assert_eq!(links, [mesh, mosaic, true], "{}", page.language);
                 let cached = text(&page.service_worker).contains("\"page/messages/main.js\"");
-                assert_eq!([link, cached], [mesh_enabled; 2], "{}", page.language);
+                assert_eq!(cached, mesh, "{}", page.language);
             }
         }
+    }
+
+    #[test]
+    fn every_imported_module_is_served_and_cached() {
+        let page = render_pages(&OperatorInfo::default()).remove(0);
+        let mut imports = 0;
+        for (name, _, content) in assets(true).filter(|(name, ..)| name.ends_with(".js")) {
+            let directory = name.rfind('/').map_or("", |slash| &name[..=slash]);
+            for import in between(std::str::from_utf8(content).unwrap(), " from \".", '"') {
+                // The first dot of `./` or `../` is already removed.
+                let path = match import.strip_prefix("./") {
+                    Some(in_parent) => in_parent.to_owned(),
+                    None => format!("{directory}{}", &import[1..]),
+                };
+                let is_cached = text(&page.service_worker).contains(&format!("\"page/{path}\""));
+                assert!(is_cached, "{name} imports {path}, which is not an asset");
+                imports += 1;
+            }
+        }
+        assert!(imports > 50, "only {imports} imports were checked");
     }
 
     #[test]

@@ -51,14 +51,6 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
 }
 
 #[test]
-#[ignore = "requires pyhpke and Node.js"]
-fn web_app_encryption_interoperates_with_pyhpke() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
-    let output = run_script("python3", "web_hpke.py", &[page], Path::new(""));
-    assert_eq!(output, "passed");
-}
-
-#[test]
 #[ignore = "requires Node.js"]
 fn web_app_encryption_interoperates_with_meshtastic() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
@@ -108,7 +100,8 @@ fn two_browsers_exchange_messages_in_web_app() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
-    let output = run_script("node", "web_home.js", &[&nodes[0].url], Path::new(""));
+    let args = [&*nodes[0].url, &nodes[0].pid.to_string()];
+    let output = run_script("node", "web_home.js", &args, Path::new(""));
     assert_eq!(output, "passed");
 }
 

@@ -1,21 +1,26 @@
 // Tests the home page in Chromium. Two demo phones exchange messages, calls and files through two
-// nodes. The page must fit a phone screen, work by keyboard, log no errors, use the browser's
-// language and load offline.
+// nodes. The page must fit phone and laptop screens, work by keyboard, log no errors, use the
+// browser's language, load offline and survive the loss of a node.
 //
-// Usage: node web_home.js NODE_URL. Prints "passed".
+// Usage: node web_home.js NODE_URL NODE_PID. Kills that node at the end. Prints "passed".
 
 const assert = require("node:assert");
 const { execFileSync } = require("node:child_process");
 const { chromium } = require("playwright-core");
 
-const [, , address] = process.argv;
+const [, , address, nodePid] = process.argv;
 
 // A host name for the node that the browser does not treat as localhost.
 const HOST = "relay.test";
 const SVG_IMAGE = Buffer.from(
   '<svg xmlns="http://www.w3.org/2000/svg" width="64" height="64"><circle cx="32" cy="32" r="30"/></svg>',
 );
-// Large enough for three chunks.
+// The part of a 1366x768 and a 1280x720 screen that the browser and the taskbar leave for the page.
+const LAPTOP_VIEWPORTS = [
+  { width: 1366, height: 625 },
+  { width: 1280, height: 577 },
+];
+// Large enough for several chunks.
 const LARGE_FILE = Buffer.alloc(2_500_000, 7);
 
 // With a German locale: checks that the app is installable, shows a push notification and loads
@@ -98,6 +103,7 @@ async function testInsecureOrigin(browser) {
   const insecureUrl = `http://${HOST}:${new URL(address).port}`;
   await page.goto(insecureUrl);
   await page.getByText("The demo needs a secure connection").waitFor();
+  await page.getByAltText("QR code of the gateway address").waitFor();
   assert.equal(await page.getByRole("article").count(), 0);
   const qrCodeUrl = await page
     .getByAltText("QR code of the gateway address")
@@ -111,6 +117,51 @@ async function testInsecureOrigin(browser) {
     const areDark = colors.map((color) => color.match(/\d+/g).every((channel) => channel < 128));
     assert.deepEqual(areDark, [colorScheme === "dark", colorScheme === "light"], `${colorScheme}: ${colors}`);
   }
+  await page.close();
+}
+
+// On a laptop, both phones and all links are visible without scrolling, in every language. A long
+// conversation does not change that. A loopback address gets no QR code.
+async function testLaptopLayout(browser) {
+  const page = await browser.newPage({ serviceWorkers: "block" });
+  for (const language of ["de", "es", "fr", "uk", "en"]) {
+    await page.goto(`${address}?language=${language}`);
+    await page.locator("article:nth-of-type(2) input[name=text]:enabled").waitFor();
+    await page.locator(".message-list").evaluateAll((lists) => {
+      for (const list of lists) list.innerHTML = "<li>text</li>".repeat(50);
+    });
+    for (const viewport of LAPTOP_VIEWPORTS) {
+      await page.setViewportSize(viewport);
+      const boxes = await page
+        .locator(".phone, .phone form, .links a")
+        .evaluateAll((elements) => elements.map((element) => element.getBoundingClientRect().toJSON()));
+      assert.equal(boxes.length, 7);
+      for (const { bottom, right } of boxes) {
+        assert(bottom <= viewport.height && right <= viewport.width, `${language}: ${right}x${bottom}`);
+      }
+    }
+  }
+  assert(await page.locator("#qr-code").isHidden());
+  for (const name of ["Radio messages", "Mosaic posts", "API reference"]) {
+    const url = await page.getByRole("link", { name }).evaluate((link) => link.href);
+    const response = await page.request.get(url);
+    assert.deepEqual([response.status(), response.headers()["content-type"].split(";")[0]], [200, "text/html"], url);
+  }
+  await page.close();
+}
+
+// Alice's phone moves to another node when the node that served the page is killed.
+async function testFailover(browser) {
+  const page = await browser.newPage();
+  await page.goto(address);
+  const [alice, bob] = [page.getByRole("article").nth(0), page.getByRole("article").nth(1)];
+  const firstNode = `Connected to ${new URL(address).host}`;
+  await alice.getByText(firstNode).waitFor();
+  process.kill(Number(nodePid), "SIGKILL");
+  await alice.getByText("Connected to").filter({ hasNotText: firstNode }).waitFor();
+  await page.getByLabel("Message from Alice to Bob").fill("still here");
+  await page.getByLabel("Message from Alice to Bob").press("Enter");
+  await bob.getByText("still here").waitFor();
   await page.close();
 }
 
@@ -164,9 +215,11 @@ async function main() {
     assert.deepEqual(errors, []);
     await page.close();
   }
+  await testLaptopLayout(browser);
   await testInsecureOrigin(browser);
   await testTranslatedErrors(browser);
   await testInstallPushAndOffline(browser);
+  await testFailover(browser);
   await browser.close();
   console.log("passed");
 }
