@@ -10,7 +10,7 @@ export interface ConnectionOptions {
     /** Called with a node's URL after connecting, and with `undefined` after losing the node. */
     onConnectionChange?: (url: string | undefined) => void;
 }
-/** The fields of the relay's frames that this package reads. Which are present depends on `type`. */
+/** The fields that this package reads from the relay's frames. Each frame has only some. */
 export interface Frame {
     type: string;
     code?: string;

@@ -50,7 +50,7 @@ export type Message = DecryptedMessage | FileMessage | Receipt | UnreadableMessa
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
  *
- * The relay's mailbox limit bounds this queue, because every queued message is unacknowledged.
+ * The relay bounds this queue, because it limits the number of unacknowledged messages.
  */
 export declare class Inbox {
     #private;

@@ -1,14 +1,14 @@
 // The messages that an app receives, and the queue in which they wait for the app.
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
- * its acknowledgment is still in flight. The relay sends at most 1,024 messages ahead.
+ * its acknowledgment is still in flight. The relay sends at most 2,048 unacknowledged messages.
  */
-const MAX_ACKNOWLEDGED = 1024;
+const MAX_ACKNOWLEDGED = 2048;
 const keyOf = (frame) => `${frame.priority} ${frame.seq} ${frame.message_id}`;
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
  *
- * The relay's mailbox limit bounds this queue, because every queued message is unacknowledged.
+ * The relay bounds this queue, because it limits the number of unacknowledged messages.
  */
 export class Inbox {
     #frames = [];

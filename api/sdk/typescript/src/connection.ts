@@ -25,7 +25,7 @@ export interface ConnectionOptions {
   onConnectionChange?: (url: string | undefined) => void;
 }
 
-/** The fields of the relay's frames that this package reads. Which are present depends on `type`. */
+/** The fields that this package reads from the relay's frames. Each frame has only some. */
 export interface Frame {
   type: string;
   code?: string;

@@ -5,9 +5,9 @@ import type { Frame } from "./connection.js";
 
 /**
  * The number of acknowledged messages that are remembered. A message can be delivered again while
- * its acknowledgment is still in flight. The relay sends at most 1,024 messages ahead.
+ * its acknowledgment is still in flight. The relay sends at most 2,048 unacknowledged messages.
  */
-const MAX_ACKNOWLEDGED = 1024;
+const MAX_ACKNOWLEDGED = 2048;
 
 /** The properties of every received message. */
 export interface BaseMessage {
@@ -67,7 +67,7 @@ const keyOf = (frame: Frame) => `${frame.priority} ${frame.seq} ${frame.message_
 /**
  * Frames that the app has not yet taken, without the duplicates that follow a reconnect.
  *
- * The relay's mailbox limit bounds this queue, because every queued message is unacknowledged.
+ * The relay bounds this queue, because it limits the number of unacknowledged messages.
  */
 export class Inbox {
   #frames: Frame[] = [];
