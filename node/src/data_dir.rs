@@ -48,6 +48,12 @@ pub(crate) enum DataDirError {
         /// The I/O error that occurred while accessing the data directory.
         source: io::Error,
     },
+    /// The user that runs the process may not access the data directory.
+    #[error(
+        "this user may not access {0}; run the command as the user that owns the data \
+         directory, or choose another data directory"
+    )]
+    PermissionDenied(PathBuf),
     /// `identity.json`, which records the node and cluster that own the data directory, cannot be
     /// parsed.
     #[error(
@@ -244,7 +250,10 @@ impl DataDir {
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
-    move |source| DataDirError::Io { path, source }
+    move |source| match source.kind() {
+        io::ErrorKind::PermissionDenied => DataDirError::PermissionDenied(path),
+        _ => DataDirError::Io { path, source },
+    }
 }
 
 fn acquire_lock(dir: &Path) -> Result<File, DataDirError> {

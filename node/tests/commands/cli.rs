@@ -37,6 +37,31 @@ fn init_tls_writes_valid_config_and_does_not_overwrite() {
 }
 
 #[test]
+fn init_tls_writes_valid_cluster_section_for_any_number_of_nodes() {
+    for (count, is_replicated) in [(1, false), (2, false), (3, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = path_string(dir.path());
+        let nodes: Vec<_> = (1..=count).map(|id| format!("--node={id}=127.0.0.{id}")).collect();
+        let mut init = vec!["init-tls", "--dir", &tls];
+        init.extend(nodes.iter().map(String::as_str));
+        let stdout = String::from_utf8(heliograph(&init).stdout).unwrap();
+
+        // `cluster.toml` tells the operator to copy its section unchanged into the configuration.
+        let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
+        let (generated, cluster) = (read("node-1.toml"), read("cluster.toml"));
+        let (other_sections, _) = generated.split_once("[cluster]").unwrap();
+        std::fs::write(dir.path().join("copied.toml"), [other_sections, &cluster].concat())
+            .unwrap();
+        for name in ["node-1.toml", "copied.toml"] {
+            let check = ["serve", "--check", "--config", &path_string(&dir.path().join(name))];
+            assert_eq!(exit_code_and_stderr(dir.path(), &check), (0, String::new()), "{count}");
+        }
+        assert_eq!(cluster.contains("replicas = 1"), !is_replicated, "{cluster}");
+        assert_eq!(stdout.contains("only one disk"), !is_replicated, "{stdout}");
+    }
+}
+
+#[test]
 fn init_tls_add_node_issues_new_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let tls = path_string(&dir.path().join("tls"));

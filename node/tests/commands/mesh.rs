@@ -159,7 +159,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
          [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\
          [mesh]\nlisten = \"127.0.0.1:{mqtt}\"\nchannel = \"Ann's hut\"\n"
     );
-    let config = support::configure_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
+    let config = support::configure_single_node(dir.path(), "shards = 1", &sections);
     let _node = TestProcess::serve(&config);
     let url = format!("http://127.0.0.1:{admin}");
     let target = ["--url", &url, "--token-file", token.to_str().unwrap()];

@@ -118,7 +118,6 @@ fn create_mounts() -> TempDir {
 fn assert_config_valid(dir: &TempDir, values: &Value) {
     // Take the `[cluster]` section from the file that `init-tls` wrote.
     let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
-    let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
     let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
     // Remove the final `{{- end }}`, which closes the `define` block around this part of the
     // template.

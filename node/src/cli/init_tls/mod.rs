@@ -25,7 +25,7 @@ use crate::{
         NodeSpec,
         ca::{CertificateAuthority, CertifiedKeyPem, Validity},
         certificate::{self, ParseCertificateError},
-        cluster_file::{ClusterFile, ClusterFileError, peer_address},
+        cluster_file::{ClusterFile, ClusterFileError, REPLICATED_MIN_NODES, peer_address},
     },
 };
 
@@ -294,6 +294,7 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
          node"
     );
     outln!("  2. heliograph serve --config node-{id}.toml");
+    outln!("     (as root, unless you change `data-dir` in that file to a directory of your own)");
     outln!(
         "     or, with the Debian package, run this in the directory that holds the copied \
          files:"
@@ -311,6 +312,12 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
         "Renew them with `heliograph init-tls --dir {} --renew`. No restart is needed.",
         shell_word(&dir.to_string_lossy())
     );
+    if nodes.len() < REPLICATED_MIN_NODES {
+        outln!(
+            "\nWith fewer than {REPLICATED_MIN_NODES} nodes, each message is stored on only one \
+             disk (`replicas = 1`)."
+        );
+    }
 }
 
 fn print_added(dir: &Path, nodes: &[NodeSpec]) {

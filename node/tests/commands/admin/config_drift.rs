@@ -45,15 +45,16 @@ fn config_drift_is_reported_until_resolved() {
     let http = HttpClient::new(&format!("http://{client}"));
     let metrics = || http.get("/metrics", "").unwrap().1.as_str().unwrap().to_owned();
 
-    let node = start("replicas = 1\nshards = 1", "");
+    let node = start("shards = 1", "");
     wait_for(doctor, |output| output.contains("the configuration matches the cluster"));
     drop(node);
     let cluster_toml = dir.path().join("tls/cluster.toml");
     let one_node = fs::read_to_string(&cluster_toml).unwrap();
     let member = |id| format!("\n[[cluster.members]]\nid = {id}\naddress = \"127.0.0.{id}:9\"\n");
-    fs::write(&cluster_toml, format!("{one_node}{}{}", member(2), member(3))).unwrap();
+    let three_nodes = format!("{one_node}{}{}", member(2), member(3));
+    fs::write(&cluster_toml, three_nodes.replace("replicas = 1", "replicas = 3")).unwrap();
 
-    let node = start("replicas = 3\nshards = 1", "registration = \"closed\"");
+    let node = start("shards = 1", "registration = \"closed\"");
     wait_for(status, |output| {
         output.contains(": degraded, ") && output.contains("ALARM config-drift")
     });
@@ -78,7 +79,7 @@ fn config_drift_is_reported_until_resolved() {
     // Remove the setting from the configuration file, while it stays in effect in the cluster.
     // `doctor` must not report this as a mismatch between the file and the cluster.
     fs::write(&cluster_toml, one_node).unwrap();
-    let _node = start("replicas = 1\nshards = 1", "");
+    let _node = start("shards = 1", "");
     wait_for(status, |output| output.contains(": healthy, "));
     wait_for(doctor, |output| output.contains("the configuration matches the cluster"));
 }

@@ -31,7 +31,7 @@ impl AdminNode {
              public-url = \"http://127.0.0.1:{http}\"\n\n\
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n"
         );
-        let config = support::configure_single_node(dir.path(), "replicas = 1", &sections);
+        let config = support::configure_single_node(dir.path(), "", &sections);
         let admin = format!("http://127.0.0.1:{admin}");
         Self { _node: TestProcess::serve(&config), dir, http, admin, token }
     }

@@ -22,7 +22,7 @@ fn doctor_reports_port_conflict_and_missing_key_file() {
         format!("[client]\nlisten = \"{address}\"\n{keys}\n")
     };
     let doctor = |sections: &str| {
-        let config = support::configure_single_node(dir.path(), "replicas = 1", sections);
+        let config = support::configure_single_node(dir.path(), "", sections);
         let output = heliograph(&["doctor", "--config", &config]);
         (output.status.code(), utf8(&output.stdout))
     };

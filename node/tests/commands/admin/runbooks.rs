@@ -63,11 +63,7 @@ impl SingleNode {
     fn start_in(dir: tempfile::TempDir, settings: &str) -> Self {
         let address = format!("127.0.0.1:{}", support::free_port());
         let sections = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n{settings}\n");
-        let process = TestProcess(support::spawn_single_node(
-            dir.path(),
-            "replicas = 1\nshards = 1",
-            &sections,
-        ));
+        let process = TestProcess(support::spawn_single_node(dir.path(), "shards = 1", &sections));
         let node = Self { process, client: HttpClient::new(&format!("http://{address}")), dir };
         let poll = || (node.client.get("/readyz", ""), node.log());
         wait_until("ready", poll, |(response, _)| matches!(response, Some((200, _))));

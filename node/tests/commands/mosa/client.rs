@@ -36,7 +36,7 @@ impl HttpsNode {
             "[client]\nlisten = \"127.0.0.1:{https}\"\ncertificate-file = \"node-1-https.crt\"\n\
              private-key-file = \"node-1-https.key\"\n\n[log]\nformat = \"json\"\n"
         );
-        let child = support::spawn_single_node(dir.path(), "replicas = 1", &sections);
+        let child = support::spawn_single_node(dir.path(), "", &sections);
         let node = Self { child, url: format!("https://127.0.0.1:{https}"), dir };
         eventually_blocking(secs(150), || match node.log().find("\"ready\"") {
             Some(_) => Ok(()),

@@ -25,7 +25,7 @@ impl Gateway {
         support::init_tls(dir.path());
         let port = support::free_port();
         let client = format!("[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n");
-        let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+        let config = support::configure_single_node(dir.path(), "", &client);
         let gateway = Self {
             _node: TestProcess::serve(&config),
             dir,

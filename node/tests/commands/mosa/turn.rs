@@ -48,11 +48,8 @@ fn status_issues_working_turn_credentials_to_devices_only() {
          [calls]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
          turn-secret-file = \"../turn-secret\"\n"
     );
-    let _node = support::TestProcess::serve(&support::configure_single_node(
-        dir.path(),
-        "replicas = 1",
-        &sections,
-    ));
+    let _node =
+        support::TestProcess::serve(&support::configure_single_node(dir.path(), "", &sections));
     let node = HttpClient::new(&format!("http://127.0.0.1:{http}"));
     let key = node.register("alice");
     let servers = |key: &str| {

@@ -54,8 +54,7 @@ impl SingleThreadNode {
             "[client]\nlisten = \"{http}\"\ntls = \"off\"\n[mosaic]\nlisten = \"{mosaic}\"\n\
              [mesh]\nlisten = \"{mqtt}\"\ntrusted-networks = [\"127.0.0.0/8\"]\n"
         );
-        let path =
-            support::configure_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
+        let path = support::configure_single_node(dir.path(), "shards = 1", &sections);
         let config = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, config.replace("[node]", "[node]\nworker-threads = 1")).unwrap();
         let (process, http) =

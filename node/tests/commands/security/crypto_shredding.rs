@@ -53,7 +53,7 @@ impl SingleNode {
             "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
              [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\nlog-segment-size = \"1MiB\"\n"
         );
-        let child = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 2", &sections);
+        let child = support::spawn_single_node(dir.path(), "shards = 2", &sections);
         let node = Self { child, url: format!("http://127.0.0.1:{http}"), dir };
         eventually_blocking(secs(150), || match node.log().contains("ready") {
             true => Ok(()),

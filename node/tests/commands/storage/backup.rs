@@ -303,7 +303,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     support::init_tls(dir.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-    let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+    let config = support::configure_single_node(dir.path(), "", &client);
     let restore = |from: &str, keys: &str| {
         let args = ["restore", "--from", from, "--keys", keys, "--config", &config];
         store.run("S3RVER", &[&args[..], &["--output", "json"]].concat())
@@ -380,7 +380,7 @@ fn backups_of_past_releases_are_restored_and_served() {
         support::init_tls(dir.path());
         let address = format!("127.0.0.1:{}", support::free_port());
         let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-        let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+        let config = support::configure_single_node(dir.path(), "", &client);
         let from = from.to_str().unwrap();
         let args = ["restore", "--from", from, "--config", &config, "--output", "json"];
         let report = parse_json(&heliograph(&args));

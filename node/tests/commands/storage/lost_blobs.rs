@@ -162,7 +162,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     support::init_tls(restored.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
-    let config = support::configure_single_node(restored.path(), "replicas = 1", &client);
+    let config = support::configure_single_node(restored.path(), "", &client);
     let [from, keys] = backup_paths("second");
     let restore = heliograph(&["restore", "--from", &from, "--keys", &keys, "--config", &config]);
     assert!(restore.status.success(), "{restore:?}");

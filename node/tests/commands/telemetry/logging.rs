@@ -18,8 +18,7 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
          [traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nsample-ratio = 1.0\n\
          [log]\nformat = \"json\"\n"
     );
-    let node =
-        TestProcess(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let node = TestProcess(support::spawn_single_node(dir.path(), "shards = 1", &sections));
     let log = || fs::read_to_string(dir.path().join("log")).unwrap();
     let wait_for_log = |expected: &str| -> Value {
         eventually_blocking(secs(60), || {

@@ -75,7 +75,7 @@ fn documented_metrics_are_exported_at_startup() {
         "[client]\nlisten = \"{url}\"\ntls = \"off\"\n[mesh]\nlisten = \"{mqtt}\"\n\
          [mosaic]\nlisten = \"{mosaic}\"\n"
     );
-    let mut node = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
+    let mut node = support::spawn_single_node(dir.path(), "shards = 1", &sections);
     let client = HttpClient::new(&format!("http://{url}"));
     let exported = eventually_blocking(secs(60), || match client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),

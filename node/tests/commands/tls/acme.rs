@@ -171,8 +171,7 @@ fn node_without_certificate_is_not_ready_or_healthy() {
          [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{CLOSED_PORT}/dir\"\n",
         tls_cluster::HOST
     );
-    let _node =
-        KillOnDrop(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let _node = KillOnDrop(support::spawn_single_node(dir.path(), "shards = 1", &sections));
     let health_client = support::HttpClient::new(&format!("http://{health}"));
     eventually_blocking(secs(120), || match health_client.get("/readyz?exclude=certificate", "") {
         Some((200, _)) => Ok(()),
