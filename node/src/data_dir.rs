@@ -36,8 +36,8 @@ const IDENTITY_FILE: &str = "identity.json";
 pub(crate) enum DataDirError {
     /// Another process has locked the data directory.
     #[error(
-        "the data directory {0} is in use by another process; stop that process, or set \
-         `node.data-dir` to a different directory"
+        "the data directory {0} is in use by another process; stop that process, or choose \
+         another data directory"
     )]
     Locked(PathBuf),
     /// A file or subdirectory of the node's data directory cannot be read or written.
@@ -155,8 +155,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is locked, inaccessible, partly restored, or owned by another node.
     pub(crate) fn open(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
-        fs_util::create_private_dir(path).map_err(io_error(path))?;
-        let lock = acquire_lock(path)?;
+        let lock = create_and_lock(path)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
         }
@@ -254,6 +253,15 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
         io::ErrorKind::PermissionDenied => DataDirError::PermissionDenied(path),
         _ => DataDirError::Io { path, source },
     }
+}
+
+/// Creates the directory `dir` if it is missing, and locks it until the returned file is dropped.
+///
+/// # Errors
+/// Fails if the directory is locked or inaccessible.
+pub(crate) fn create_and_lock(dir: &Path) -> Result<File, DataDirError> {
+    fs_util::create_private_dir(dir).map_err(io_error(dir))?;
+    acquire_lock(dir)
 }
 
 fn acquire_lock(dir: &Path) -> Result<File, DataDirError> {

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_acme as acme;
-pub(crate) use heliograph_acme::AcmeFrontend;
+pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::HandlerRegistry;
@@ -124,6 +124,7 @@ pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitEr
             .unwrap_or_default(),
         http_listen: acme.http_listen,
         public_url: config.client.public_url.clone().filter(|url| url.starts_with("https:")),
+        is_only_node: matches!(&config.cluster.members[..], [only] if only.id == config.node.id),
     };
     AcmeFrontend::new(acme).context("`acme.ca-file`").or_exit(ExitReason::Configuration).map(Some)
 }

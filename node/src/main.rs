@@ -1,10 +1,11 @@
 //! The `heliograph` binary: command line, configuration and node startup.
 //!
-//! - [`cli`]: the command line and every subcommand other than `serve`.
+//! - [`cli`]: the command line and its subcommands.
 //! - [`serve`]: runs one node of a cluster.
 //! - [`config`]: the configuration file of `serve`.
 //! - [`frontends`]: builds the protocol frontends from the configuration.
 //! - [`data_dir`]: the layout and locking of the data directory.
+//! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
 //! - [`telemetry`]: logs, metrics and traces.
 //!
@@ -20,6 +21,7 @@ mod frontends;
 mod fs_util;
 mod pki;
 mod serve;
+mod server_dir;
 mod signals;
 mod telemetry;
 
@@ -49,7 +51,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<(), ExitError> {
     match command {
-        Command::Serve(args) => serve::run(&args),
+        Command::Serve(args) => cli::one_server::run(&args),
         Command::Dev(args) => cli::dev::run(&args),
         Command::Radio(args) => cli::radio::run(&args),
         Command::InitTls(args) => cli::init_tls::run(&args),

@@ -23,12 +23,14 @@
 //!     roots_pem: Vec::new(),
 //!     http_listen: None,
 //!     public_url: None,
+//!     is_only_node: false,
 //! })?;
 //! let listener = ListenerConfig::new("[::]:443".parse()?, Security::Acme(acme.cert_resolver()));
 //! assert_eq!(*acme.expiry().borrow(), None, "no certificate has been issued yet");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod failure;
 mod http01;
 mod order;
 mod renewal_state;
@@ -47,6 +49,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub use crate::failure::OrderFailure;
 use crate::{
     http01::Http01Server,
     order::{HttpsClient, deadline, order_certificate},
@@ -76,6 +79,20 @@ pub struct AcmeConfig {
     pub http_listen: Option<SocketAddr>,
     /// Public HTTPS URL of the cluster, used for redirects. Defaults to the configured DNS names.
     pub public_url: Option<String>,
+    /// Whether the cluster has no other node. No other order can then be in progress at startup, so
+    /// the node orders a missing certificate at once, without the backoff from earlier failures.
+    pub is_only_node: bool,
+}
+
+/// A node's progress toward its first usable certificate since it started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateState {
+    /// The node is reading or ordering the certificate.
+    Pending,
+    /// The node's most recent order failed.
+    Failed(OrderFailure),
+    /// The node has loaded an unexpired certificate for the configured names. This state is final.
+    Issued,
 }
 
 /// An error while ordering or loading an ACME certificate.
@@ -95,7 +112,12 @@ pub enum AcmeError {
         name: String,
         /// The reason that the CA reported.
         reason: String,
+        /// The type of the problem that the CA reported, as a URN.
+        problem_type: Option<String>,
     },
+    /// The order did not finish before the renewal lease expired.
+    #[error("the ACME order timed out")]
+    Timeout,
     /// The CA offers no challenge type that this configuration supports.
     #[error(
         "the ACME server offers no supported challenge type (tls-alpn-01, or http-01 if \
@@ -125,6 +147,7 @@ struct Inner {
     https: HttpsClient,
     resolver: Arc<CertResolver>,
     expiry: watch::Sender<Option<u64>>,
+    state: watch::Sender<CertificateState>,
 }
 
 impl fmt::Debug for AcmeFrontend {
@@ -149,7 +172,8 @@ impl AcmeFrontend {
             )
         };
         let (resolver, expiry) = (Arc::new(CertResolver::default()), watch::Sender::new(None));
-        Ok(Self(Arc::new(Inner { config, https: HttpsClient(egress), resolver, expiry })))
+        let state = watch::Sender::new(CertificateState::Pending);
+        Ok(Self(Arc::new(Inner { config, https: HttpsClient(egress), resolver, expiry, state })))
     }
 
     /// Returns the certificate resolver for TLS listeners. It has no certificate until one is
@@ -161,6 +185,11 @@ impl AcmeFrontend {
     /// Returns a receiver for the certificate's expiry time, in seconds since the Unix epoch.
     pub fn expiry(&self) -> watch::Receiver<Option<u64>> {
         self.0.expiry.subscribe()
+    }
+
+    /// Returns a receiver for this node's progress toward its first usable certificate.
+    pub fn state(&self) -> watch::Receiver<CertificateState> {
+        self.0.state.subscribe()
     }
 }
 
@@ -215,9 +244,10 @@ impl Inner {
     /// Loads the current certificate and challenges from the cluster into this node's resolver.
     async fn reload(&self, entities: &Entities) {
         let state = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((renewal_state::certificate(txn)?, renewal_state::challenges(txn)?))
+            let (issued, now_ms) = (renewal_state::certificate(txn)?, txn.wall_clock()?);
+            Ok::<_, TxnError>((issued, renewal_state::challenges(txn)?, now_ms))
         };
-        let (issued, challenges) = loop {
+        let (issued, challenges, now_ms) = loop {
             match entities.read(&entity_id(), deadline(), state).await {
                 Ok(state) => break state,
                 Err(_) => sleep(RETRY_INTERVAL).await,
@@ -228,7 +258,10 @@ impl Inner {
             Ok(()) => {
                 _ = self
                     .expiry
-                    .send_if_modified(|current| std::mem::replace(current, expiry) != expiry)
+                    .send_if_modified(|current| std::mem::replace(current, expiry) != expiry);
+                if issued.is_some_and(|issued| issued.is_usable(&self.config.names, now_ms)) {
+                    self.state.send_replace(CertificateState::Issued);
+                }
             }
             Err(error) => {
                 tracing::error!(error = %format_error_chain(&error), "failed to load ACME certificate");
@@ -238,6 +271,9 @@ impl Inner {
 
     /// Orders a certificate whenever renewal is due. Never returns.
     async fn run_renewal(&self, entities: &Entities, desired: &DesiredCert) {
+        while self.config.is_only_node && release_lease(entities).await.is_err() {
+            sleep(RETRY_INTERVAL).await;
+        }
         loop {
             let Ok((wait, names)) = self.poll_renewal(entities, desired).await else {
                 sleep(RETRY_INTERVAL).await;
@@ -252,14 +288,34 @@ impl Inner {
             // before that lease expires, so that two nodes never order at the same time.
             let result = order_certificate(&self.config, names, &self.https, entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
-            match result {
-                Ok(Ok(())) => tracing::info!("new ACME certificate issued and stored"),
-                Ok(Err(error)) => {
-                    tracing::warn!(error = %format_error_chain(&error), "failed to obtain ACME certificate, will retry");
-                }
-                Err(_) => tracing::warn!("ACME order timed out, will retry"),
+            match result.unwrap_or(Err(AcmeError::Timeout)) {
+                Ok(()) => tracing::info!("new ACME certificate issued and stored"),
+                Err(error) => self.report_failure(&error, entities, desired).await,
             }
         }
+    }
+
+    /// Logs a failed order, and publishes it unless this node already has a usable certificate.
+    async fn report_failure(&self, error: &AcmeError, entities: &Entities, desired: &DesiredCert) {
+        let reason = format_error_chain(error);
+        let advice = failure::advice(error, self.config.http_listen.is_some());
+        let entity = entity_id();
+        let schedule = entities.read(&entity, deadline(), |txn| next_renewal(txn, desired)).await;
+        let retry_after =
+            schedule.map_or(LEASE_DURATION, |(wait_ms, _)| Duration::from_secs(wait_ms / 1000));
+        tracing::warn!(
+            error = %reason,
+            advice,
+            ?retry_after,
+            "failed to obtain ACME certificate, will retry"
+        );
+        self.state.send_if_modified(|state| {
+            let is_waiting = *state != CertificateState::Issued;
+            if is_waiting {
+                *state = CertificateState::Failed(OrderFailure { reason, advice, retry_after });
+            }
+            is_waiting
+        });
     }
 
     /// Returns the time until the certificate must be renewed, and the DNS names to order it for.
@@ -282,6 +338,12 @@ impl Inner {
         }
         Ok((Duration::from_millis(schedule.0), schedule.1))
     }
+}
+
+/// Ends the renewal lease, so that a certificate that is due can be ordered at once.
+async fn release_lease(entities: &Entities) -> Result<(), AcmeError> {
+    let (key, release) = (entities.new_idempotency_key(), renewal_state::release_lease);
+    Ok(entities.transact(&entity_id(), key, deadline(), release).await?)
 }
 
 /// Formats an error and all of its sources on one line.

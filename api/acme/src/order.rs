@@ -189,14 +189,18 @@ async fn validation_error(order: &mut Order) -> AcmeError {
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         let Ok(state) = authorization.refresh().await else { continue };
         let name = state.identifier().to_string();
-        if let Some(reason) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
+        if let Some(problem) =
+            state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
         {
-            return AcmeError::ValidationFailed { name, reason: reason.to_string() };
+            let reason = problem.detail.clone().unwrap_or_else(|| problem.to_string());
+            let problem_type = problem.r#type.clone();
+            return AcmeError::ValidationFailed { name, reason, problem_type };
         }
     }
     AcmeError::ValidationFailed {
         name: "ACME order".into(),
         reason: "validation failed, and the CA gave no reason".into(),
+        problem_type: None,
     }
 }
 

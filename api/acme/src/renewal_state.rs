@@ -68,6 +68,11 @@ impl CertificateRow {
         not_after - not_after.saturating_sub(not_before) / 3
     }
 
+    /// Returns `true` if the certificate covers all of `names` and has not expired.
+    pub(crate) fn is_usable(&self, names: &[String], now_ms: u64) -> bool {
+        now_ms < self.validity_ms.1 && names.iter().all(|name| self.names.contains(name))
+    }
+
     fn satisfies(&self, desired: &DesiredCert) -> bool {
         self.directory_url == desired.directory_url
             && desired.names.iter().all(|name| self.names.contains(name))
@@ -159,6 +164,12 @@ pub(crate) fn acquire_lease(
         txn.put(LEASE_KEY, &RenewalLease { expires_at_ms, attempts: attempts + 1 });
     }
     Ok((wait_ms, names))
+}
+
+/// Deletes the renewal lease, and with it the backoff from earlier failures.
+pub(crate) fn release_lease(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    txn.delete(LEASE_KEY);
+    Ok(())
 }
 
 /// Returns the stored ACME account if it belongs to the CA at `directory_url`.
@@ -278,6 +289,9 @@ mod tests {
             entity.now_ms += waits.last().unwrap() * 60_000;
         }
         assert_eq!(waits, [2, 4, 8, 16, 32, 64, 128, 256, 512, 720, 720, 720]);
+        assert_eq!(acquire(&mut entity), 0);
+        entity.transact(release_lease).unwrap();
+        assert_eq!([acquire(&mut entity), acquire(&mut entity)], [0, 2 * 60_000]);
     }
 
     #[test]

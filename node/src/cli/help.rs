@@ -25,6 +25,8 @@ const MAX_PARENT_EXAMPLES: usize = 3;
 const EXAMPLES: &[&str] = &[
     "dev",
     "dev --nodes 5 --data-dir /tmp/heliograph --http-port 9080",
+    "serve --domain relay.example.org",
+    "serve --domain localhost --data-dir relay",
     "serve --config /etc/heliograph/heliograph.toml",
     "serve --config node-1.toml --check",
     "init-tls --dir tls --node 1=a.example.org --node 2=b.example.org --node 3=c.example.org",

@@ -17,6 +17,7 @@ mod help;
 pub(crate) mod init_tls;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
+pub(crate) mod one_server;
 pub(crate) mod radio;
 #[cfg(test)]
 mod reference;
@@ -68,7 +69,7 @@ pub(crate) struct Cli {
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run one node of a cluster
+    /// Run a single server with automatic HTTPS, or one node of a cluster
     Serve(ServeArgs),
     /// Run a local cluster for development and evaluation (default command)
     Dev(DevArgs),

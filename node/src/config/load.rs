@@ -128,7 +128,8 @@ fn resolve_paths(values: &mut Json, base: &Path) {
     for key in KEYS.iter().filter(|key| key.is_path()) {
         for value in key.values_mut(values) {
             if let Json::String(path) = value {
-                *path = base.join(&*path).display().to_string();
+                // Collecting the components removes each `.` inside the path.
+                *path = PathBuf::from_iter(base.join(&*path).components()).display().to_string();
             }
         }
     }

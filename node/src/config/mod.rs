@@ -138,6 +138,20 @@ impl Config {
             u64::try_from(self.limits.dedup_window.as_millis()).unwrap_or(u64::MAX);
         settings
     }
+
+    /// Returns each address on which the node listens, with its configuration key.
+    pub(crate) fn listen_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
+        let addresses = [
+            ("peer.listen", Some(self.peer.listen)),
+            ("client.listen", Some(self.client.listen)),
+            ("admin.listen", self.admin.token_file.as_ref().map(|_| self.admin.listen)),
+            ("health.listen", self.health.listen),
+            ("acme.http-listen", self.acme.http_listen.filter(|_| !self.acme.names.is_empty())),
+            ("mesh.listen", self.mesh.listen),
+            ("mosaic.listen", self.mosaic.listen),
+        ];
+        addresses.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
+    }
 }
 
 /// The `[node]` section: this node's id, data directory and number of threads.
@@ -324,6 +338,26 @@ pub(crate) struct AdminSection {
     /// File with the admin token: one line of at least 32 characters. The admin API is disabled if
     /// unset.
     pub(crate) token_file: Option<PathBuf>,
+    /// Whether the admin API uses plain HTTP even if `admin.listen` is not a loopback address. Set
+    /// it only in a container whose admin port is published on the host's loopback address.
+    pub(crate) allow_plaintext: bool,
+}
+
+impl AdminSection {
+    /// Returns `true` if the admin API uses plain HTTP.
+    pub(crate) fn is_plaintext(&self) -> bool {
+        self.allow_plaintext || self.listen.ip().is_loopback()
+    }
+
+    /// Returns the URL of the admin API for programs on the same machine. Returns `None` if the API
+    /// uses HTTPS.
+    pub(crate) fn plaintext_url(&self) -> Option<String> {
+        let mut address = self.listen;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        self.is_plaintext().then(|| format!("http://{address}"))
+    }
 }
 
 /// Settings for obtaining the client listener's certificate with ACME.

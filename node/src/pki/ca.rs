@@ -15,6 +15,9 @@ const CA_VALIDITY_DAYS: u64 = 3_650;
 /// Maximum lifetime of a node's certificates, in days. Common TLS clients reject server
 /// certificates that are valid for more than 397 days.
 pub(crate) const LEAF_VALIDITY_DAYS: u64 = 397;
+/// A node renews a certificate when it expires within this many seconds, which is a third of its
+/// lifetime. If renewal fails, the operator then has months to fix the problem.
+pub(crate) const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
 /// A new certificate's validity starts this long before the current time, so that machines whose
 /// clocks are behind accept it.
 const BACKDATE: Duration = Duration::from_secs(3_600);
@@ -89,11 +92,21 @@ impl CertificateAuthority {
         dns_name: String,
         validity: Validity,
     ) -> Result<CertifiedKeyPem, rcgen::Error> {
+        self.sign_node_key(&generate_key()?, dns_name, validity)
+    }
+
+    /// Signs a node certificate for an existing private key.
+    pub(crate) fn sign_node_key(
+        &self,
+        key: &KeyPair,
+        dns_name: String,
+        validity: Validity,
+    ) -> Result<CertifiedKeyPem, rcgen::Error> {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // A certificate's common name is limited to 64 characters, and the DNS name can be longer.
         // Use only the part of the DNS name before the first dot.
         let common_name = dns_name.split('.').next().unwrap_or_default().to_owned();
-        self.sign(&common_name, vec![dns_name], usages, validity)
+        self.sign(key, &common_name, vec![dns_name], usages, validity)
     }
 
     /// Signs a server certificate for a client listener with the given host names.
@@ -103,11 +116,23 @@ impl CertificateAuthority {
         hosts: Vec<String>,
         validity: Validity,
     ) -> Result<CertifiedKeyPem, rcgen::Error> {
-        self.sign(common_name, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth], validity)
+        self.sign_server_key(&generate_key()?, common_name, hosts, validity)
+    }
+
+    /// Signs a server certificate for an existing private key.
+    pub(crate) fn sign_server_key(
+        &self,
+        key: &KeyPair,
+        common_name: &str,
+        hosts: Vec<String>,
+        validity: Validity,
+    ) -> Result<CertifiedKeyPem, rcgen::Error> {
+        self.sign(key, common_name, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth], validity)
     }
 
     fn sign(
         &self,
+        key: &KeyPair,
         common_name: &str,
         names: Vec<String>,
         usages: Vec<ExtendedKeyUsagePurpose>,
@@ -119,8 +144,7 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let key = generate_key()?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
+        let certificate = params.signed_by(key, &self.issuer)?;
         Ok(CertifiedKeyPem { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 }

@@ -4,18 +4,32 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::domain::Domain;
+
 /// Arguments of `serve`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Environment variables override any key in the file. For example, HELIOGRAPH_CLIENT__LISTEN \
-     sets client.listen and HELIOGRAPH_NODE__DATA_DIR sets node.data-dir. All keys are listed \
-     in docs/reference/configuration.md."
-)]
+#[command(group = clap::ArgGroup::new("source").required(true).args(["domain", "config"]))]
+#[command(after_help = "Environment variables override any configuration key. For example, \
+     HELIOGRAPH_CLIENT__LISTEN sets client.listen and HELIOGRAPH_NODE__DATA_DIR sets \
+     node.data-dir. All keys are listed in docs/reference/configuration.md.")]
 pub(crate) struct ServeArgs {
-    /// Path of the TOML configuration file
+    /// Set up and run a single server that clients reach under this DNS name
+    ///
+    /// The first start creates the configuration, certificates and admin token in the data
+    /// directory. For a public name, the server listens on port 443 and gets its certificate from
+    /// Let's Encrypt, whose terms of service you thereby accept. For localhost, another private
+    /// name or an IP address, the server listens on port 8443 and signs its own certificate.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) domain: Option<Domain>,
+    /// Data directory for --domain (default: `/var/lib/heliograph` for root and for the owner of
+    /// that directory, otherwise `~/.local/share/heliograph/server`)
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Run the node that this TOML configuration file describes
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: PathBuf,
-    /// Validate the configuration and the files it references, then exit
+    pub(crate) config: Option<PathBuf>,
+    /// Validate the configuration and the files it references, then exit; with --domain, set up the
+    /// server first
     #[arg(long)]
     pub(crate) check: bool,
     /// Shut down when standard input is closed; `heliograph dev` uses this so that its nodes stop

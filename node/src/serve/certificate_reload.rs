@@ -64,6 +64,11 @@ impl CertificateMonitor {
         Self { read: Mutex::default(), acme }
     }
 
+    /// Returns the ACME component, if the node uses ACME.
+    pub(super) fn acme(&self) -> Option<&AcmeFrontend> {
+        self.acme.as_ref()
+    }
+
     /// Reads the node's certificate files, and updates the stored expiry times and their metrics.
     pub(super) fn read(&self, config: &Config) -> anyhow::Result<()> {
         let mut expiries = Vec::new();

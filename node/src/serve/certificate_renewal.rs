@@ -1,4 +1,5 @@
-//! Automatic renewal of the node certificate, if the cluster CA is stored in the cluster.
+//! Automatic renewal of the node certificate, if the cluster CA is stored in the cluster or in the
+//! directory of a single server.
 
 use std::{
     fs,
@@ -20,17 +21,15 @@ use crate::{
     frontends::ClusterCa,
     fs_util::{self, FileMode},
     pki::{
-        ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, Validity},
+        ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, RENEWAL_WINDOW_SECS, Validity},
         certificate,
         cluster_file::ClusterFile,
     },
+    server_dir::ServerDir,
 };
 
 /// File in the data directory that holds the renewed certificate and its private key.
 const RENEWED_CERT_FILE: &str = "node.pem";
-/// The node renews its certificate when it expires within this many seconds, which is a third of
-/// its lifetime. If renewal fails, the operator then has months to fix the problem.
-const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
 /// Interval at which the node checks whether its certificate must be renewed, and whether its
 /// certificate files have changed. The node also makes these checks whenever the CA stored in the
 /// cluster changes.
@@ -76,7 +75,7 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
         // Wait until the CA stored in the cluster changes or `CHECK_INTERVAL` passes. In both
         // cases, check the certificates next.
         let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
-        if certificate_mtimes(config) != initial_mtimes {
+        if renew_with_local_ca(config) || certificate_mtimes(config) != initial_mtimes {
             return;
         }
         let (current, _) = &initial_mtimes[0];
@@ -86,6 +85,23 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
             Err(error) => {
                 tracing::warn!(error = format!("{error:#}"), "failed to renew node certificate");
             }
+        }
+    }
+}
+
+/// Renews the certificates of a server that `serve --domain` set up, if they are due. Returns
+/// `true` if a certificate file was replaced.
+pub(super) fn renew_with_local_ca(config: &Config) -> bool {
+    let Some(dir) = ServerDir::of(config) else { return false };
+    match dir.renew_if_due(clock::since_epoch()) {
+        Ok(true) => {
+            tracing::info!("renewed internal certificates");
+            true
+        }
+        Ok(false) => false,
+        Err(error) => {
+            tracing::warn!(error = format!("{error:#}"), "failed to renew internal certificates");
+            false
         }
     }
 }

@@ -1,7 +1,16 @@
 //! Opens a node's on-disk storage and its connections to other nodes. Each possible failure is
 //! given a process exit code.
 
-use std::{fs, io::ErrorKind, panic, path::Path, sync::Arc, thread, time::Duration};
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    net::SocketAddr,
+    panic,
+    path::Path,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use heliograph_cluster::{self as cluster, Stores};
@@ -24,6 +33,7 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     pki::cluster_file::ClusterFile,
+    server_dir::ServerDir,
 };
 
 /// Validates the files that the configuration references, without starting the node.
@@ -177,10 +187,36 @@ pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Returns `true` if a failed bind may succeed later, for example once the network is up after a
-/// reboot.
-pub(super) fn is_transient_bind_error(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable)
+/// Returns the error for a listen address that cannot be bound, with advice for the operator.
+pub(super) fn listen_error(config: &Config, address: SocketAddr, error: &io::Error) -> ExitError {
+    let found = config.listen_addresses().into_iter().find(|(_, listen)| *listen == address);
+    let key = found.map_or("the listen address".to_owned(), |(key, _)| format!("`{key}`"));
+    let file = ServerDir::of(config).map(|dir| format!(" in {}", dir.config_file().display()));
+    let change = format!("change {key}{}", file.unwrap_or_default());
+    // An address that is in use or missing may become available, for example once the network is up
+    // after a reboot. Its exit code therefore lets systemd restart the node.
+    let (reason, advice) = match error.kind() {
+        ErrorKind::AddrInUse => (
+            ExitReason::AddressInUse,
+            format!(
+                "Stop the program that `sudo ss -lnptu 'sport = :{}'` shows, or {change}",
+                address.port()
+            ),
+        ),
+        ErrorKind::AddrNotAvailable => {
+            (ExitReason::AddressInUse, format!("Add that address to this machine, or {change}"))
+        }
+        ErrorKind::PermissionDenied => (
+            ExitReason::Configuration,
+            format!(
+                "Ports below 1024 need a privilege: run `sudo setcap cap_net_bind_service=+ep {}` \
+                 once, or {change}",
+                std::env::current_exe().unwrap_or_else(|_| "heliograph".into()).display()
+            ),
+        ),
+        _ => (ExitReason::Configuration, format!("To use another address, {change}")),
+    };
+    ExitError::new(reason, anyhow::anyhow!("cannot listen on {address}: {error}. {advice}"))
 }
 
 /// Binds the address on which this node accepts connections from other nodes.
@@ -196,14 +232,11 @@ pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNet
         capabilities: Capabilities::new(Env::system().random_u64(), cluster::SUPPORTED_FEATURES),
     };
     QuicNetwork::bind(quic).map_err(|error| {
-        let reason = match &error {
-            BindError::Socket { source, .. } if is_transient_bind_error(source.kind()) => {
-                ExitReason::AddressInUse
-            }
-            _ => ExitReason::Configuration,
-        };
+        if let BindError::Socket { source, .. } = &error {
+            return listen_error(config, listen, source);
+        }
         let context = format!("`peer.listen`: cannot listen on {listen} (UDP and TCP)");
-        ExitError::new(reason, anyhow::Error::new(error).context(context))
+        ExitError::new(ExitReason::Configuration, anyhow::Error::new(error).context(context))
     })
 }
 
@@ -279,10 +312,10 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
 }
 
 /// Returns the TLS settings of the admin API. TLS is disabled only if the API listens on a loopback
-/// address.
+/// address, or if `admin.allow-plaintext` is set.
 pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
     match client_security(config, acme) {
-        _ if config.admin.listen.ip().is_loopback() => Security::Plaintext,
+        _ if config.admin.is_plaintext() => Security::Plaintext,
         // The admin API needs a TLS certificate, but cannot share the certificate for clients:
         // either clients use no TLS, or ACME may not have issued it yet. Use the certificate for
         // connections between nodes, which is always available.

@@ -17,6 +17,7 @@ use super::{
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
+    startup_events::{self, Observer},
     systemd,
 };
 use crate::{
@@ -98,6 +99,7 @@ pub(super) async fn run(
     recorder: PrometheusHandle,
     parent: Option<CancellationToken>,
     reload_log_level: &dyn Fn(),
+    observer: Observer<'_>,
 ) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let running = tokio::select! {
@@ -105,7 +107,12 @@ pub(super) async fn run(
         () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
-    let cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level).await;
+    let acme = running.certificates.acme();
+    let cause = tokio::select! {
+        biased; // Never report that the node is serving after it was told to stop.
+        cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level) => cause,
+        never = startup_events::report(&running.node, acme, config, observer) => match never {},
+    };
     match cause {
         StopCause::ShutdownRequested => {
             let ShutdownSection { timeout, delay } = config.shutdown;
@@ -167,6 +174,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         disk_recovery::open_when_healthy(config, move || components::open_data_dir(&owned_config))
             .await?;
     let data_dir = Arc::new(data_dir);
+    // The certificates may have expired while the server was switched off.
+    certificate_renewal::renew_with_local_ca(config);
     let network = components::bind_network(config, &data_dir)?;
     let (owned_config, dir) = (config.storage.clone(), Arc::clone(&data_dir));
     let stores = disk_recovery::open_when_healthy(config, move || {
@@ -206,7 +215,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         frontends,
         shutdown.clone(),
     );
-    let server = server.map_err(map_server_error)?;
+    let server = server.map_err(|error| map_server_error(error, config))?;
     let entities = node.entities();
     Ok(RunningNode {
         node,
@@ -419,14 +428,9 @@ fn map_node_failure(failure: NodeFailure) -> ExitError {
     ExitError::new(reason, failure)
 }
 
-fn map_server_error(error: ServerStartError) -> ExitError {
-    let reason = match &error {
-        ServerStartError::Listen { source, .. }
-            if components::is_transient_bind_error(source.kind()) =>
-        {
-            ExitReason::AddressInUse
-        }
-        _ => ExitReason::Configuration,
+fn map_server_error(error: ServerStartError, config: &Config) -> ExitError {
+    let ServerStartError::Listen { address, source } = &error else {
+        return ExitError::new(ExitReason::Configuration, error);
     };
-    ExitError::new(reason, error)
+    components::listen_error(config, *address, source)
 }

@@ -6,10 +6,12 @@
 //! - [`certificate_reload`]: certificate reloading and expiry monitoring.
 //! - [`certificate_renewal`]: automatic renewal of the node certificate.
 //! - [`disk_recovery`]: waits for a failed disk to recover, then restarts the process.
+//! - [`domain`]: the value of `--domain`.
 //! - [`drift`]: reports configured values that the cluster does not use.
 //! - [`host`]: host information for the cluster status.
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
+//! - [`startup_events`]: reports the steps of startup that an operator waits for.
 //! - [`systemd`]: status notifications for systemd.
 
 mod args;
@@ -17,11 +19,13 @@ mod certificate_reload;
 mod certificate_renewal;
 mod components;
 mod disk_recovery;
+mod domain;
 mod drift;
 mod host;
 mod lifecycle;
 mod parent_watch;
 mod resource_limits;
+mod startup_events;
 mod systemd;
 
 pub(crate) use args::ServeArgs;
@@ -30,7 +34,9 @@ pub(crate) use components::{
     cluster_config, load_identity, open_data_dir, open_keyring, open_keyring_read_only,
     open_stores, validate_files,
 };
+pub(crate) use domain::Domain;
 pub(crate) use resource_limits::max_client_connections;
+pub(crate) use startup_events::StartupEvent;
 
 use std::path::Path;
 
@@ -56,9 +62,13 @@ pub(crate) fn print_deprecations(config: &Config) {
     }
 }
 
-/// Runs the node until it receives a shutdown signal or fails.
-pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
-    let config = load_config(&args.config)?;
+/// Runs the node that `config_file` describes, until it receives a shutdown signal or fails.
+pub(crate) fn run(
+    args: &ServeArgs,
+    config_file: &Path,
+    observer: startup_events::Observer<'_>,
+) -> Result<(), ExitError> {
+    let config = load_config(config_file)?;
     if args.check {
         print_deprecations(&config);
         components::validate_files(&config)?;
@@ -68,7 +78,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     for deprecation in &config.deprecations {
         tracing::warn!(%deprecation, "configuration uses a deprecated name");
     }
-    let reload_log_level = || match load_config(&args.config) {
+    let reload_log_level = || match load_config(config_file) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {
             tracing::error!(%failure, "failed to reload configuration, keeping the current log level");
@@ -88,7 +98,8 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let runtime = runtime.context("cannot start the Tokio runtime")?;
     let parent = args.until_stdin_ends.then(parent_watch::watch).transpose();
     let parent = parent.context("cannot watch standard input")?;
-    let result = runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level));
+    let result =
+        runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level, observer));
     // Stop the Tokio runtime without waiting for its remaining blocking tasks, because their work
     // has already been canceled.
     runtime.shutdown_background();

@@ -11,7 +11,7 @@ use heliograph_server as server;
 use heliograph_transport as transport;
 
 use crate::{
-    config::{Config, Size},
+    config::{ClientSection, Config, Size},
     exit::{ExitError, ExitReason},
 };
 
@@ -52,7 +52,11 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let memory_capacity =
         memory.map_or(u64::MAX, |bytes| bytes / CLIENT_MEMORY_DIVISOR / CONNECTION_BYTES);
     let connections = configured.min(capacity).min(memory_capacity.max(MIN_CLIENT_CONNECTIONS));
-    if connections < configured {
+    let is_default = config.client.max_connections == ClientSection::default().max_connections;
+    if is_default && connections < configured.min(capacity) {
+        // The default is too high for any small machine, which is no reason for a warning.
+        tracing::info!(connections, memory_bytes = memory, "connection limit fitted to the memory");
+    } else if connections < configured {
         tracing::warn!(
             connections,
             configured = configured,

@@ -12,6 +12,7 @@ mod interop;
 mod mesh;
 mod mosa;
 mod mosaic;
+mod one_server;
 mod security;
 mod storage;
 mod support;

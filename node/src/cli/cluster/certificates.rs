@@ -67,7 +67,8 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
                     false =>
                         "renew the certificates with `heliograph init-tls --dir . --renew` in the \
                          directory that holds the CA, or use \
-                         --store-ca to renew peer certificates automatically",
+                         --store-ca to renew peer certificates automatically; a server that was \
+                         set up with --domain renews its certificates by itself",
                 }
             );
         }

@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 
 use super::args::AdminArgs;
-use crate::cli::context::ClusterContext;
+use crate::{
+    cli::{console::shell_word, context::ClusterContext, one_server},
+    server_dir::ServerDir,
+};
 
 /// The default URL of the admin API. A node on this machine listens there if it uses the
 /// configuration that `init-tls` generates.
@@ -22,6 +25,10 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn from_args(args: &AdminArgs) -> anyhow::Result<Self> {
+        if let Some(server) = find_single_server(args)? {
+            let (url, token_file) = one_server::admin_endpoint(&server)?;
+            return Ok(Self { urls: vec![url], token_file, ca_file: None });
+        }
         let local_token = Some(Path::new(DEFAULT_TOKEN_FILE)).filter(|path| path.exists());
         let (context, default_token) = match args.url.is_empty() {
             true => (find_context(args, local_token.is_some())?, local_token),
@@ -43,7 +50,8 @@ impl Endpoints {
             true => {
                 "no cluster specified: run `heliograph dev` in another terminal, save a cluster \
                  with `heliograph context add`, or pass --url and --token-file. For a node \
-                 installed from a package, run this command as root"
+                 installed from a package, run this command as root. For a server that was started \
+                 with --data-dir, pass the same --data-dir"
             }
             false => "no context has an admin token for this --url: pass --token-file",
         };
@@ -53,6 +61,28 @@ impl Endpoints {
             ca_file: args.ca_file.clone().or(default_ca),
         })
     }
+}
+
+/// Returns the server that `serve --domain` set up, if the command is meant for that server.
+fn find_single_server(args: &AdminArgs) -> anyhow::Result<Option<ServerDir>> {
+    if !args.url.is_empty() || args.token_file.is_some() {
+        return Ok(None);
+    }
+    if let Some(dir) = &args.context.data_dir {
+        return Ok(Some(ServerDir::new(dir)).filter(ServerDir::has_config));
+    }
+    let Some(server) = ServerDir::find() else { return Ok(None) };
+    if args.context.selected()?.is_some() || Path::new(DEFAULT_TOKEN_FILE).exists() {
+        return Ok(None);
+    }
+    if args.context.find()?.is_some() {
+        bail!(
+            "this machine has both a server and a development cluster: pass --data-dir {} for the \
+             server, or --context dev",
+            shell_word(&server.path().to_string_lossy())
+        );
+    }
+    Ok(Some(server))
 }
 
 /// Returns the context for a command without `--url`. Returns `None` if the command is meant for

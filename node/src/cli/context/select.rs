@@ -24,7 +24,8 @@ pub(crate) struct ContextArgs {
     /// Context to use (default: the current context, or else a running `heliograph dev`)
     #[arg(long, value_name = "NAME", env = "HELIOGRAPH_CONTEXT", value_parser = parse_name)]
     pub(crate) context: Option<String>,
-    /// Data directory of the `heliograph dev` cluster to use instead of a context
+    /// Data directory of the `heliograph dev` cluster to use instead of a context; operator
+    /// commands also accept the data directory of a single server
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }

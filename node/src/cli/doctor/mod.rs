@@ -20,17 +20,34 @@ use crate::{
     exit::{ExitError, ExitReason},
     pki::certificate,
     serve,
+    server_dir::ServerDir,
 };
+
+/// The configuration file of a cluster node that was installed from the Debian package.
+const PACKAGE_CONFIG_FILE: &str = "/etc/heliograph/heliograph.toml";
 
 /// Arguments of `doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Configuration file of the node that `doctor` should check
-    #[arg(long, value_name = "FILE", default_value = "/etc/heliograph/heliograph.toml")]
-    config: PathBuf,
+    /// Configuration file of the node that `doctor` should check (default:
+    /// `/etc/heliograph/heliograph.toml`, or else the server that `serve --domain` set up)
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Data directory of a server that was set up with `serve --domain` and `--data-dir`
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    data_dir: Option<PathBuf>,
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
+}
+
+impl DoctorArgs {
+    fn config_file(&self) -> PathBuf {
+        let package = PathBuf::from(PACKAGE_CONFIG_FILE);
+        let server = self.data_dir.clone().map(ServerDir::new);
+        let server = server.or_else(|| ServerDir::find().filter(|_| !package.exists()));
+        self.config.clone().or(server.map(|dir| dir.config_file())).unwrap_or(package)
+    }
 }
 
 /// How serious the result of a `doctor` check is.
@@ -96,9 +113,10 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
         lacks_quorum |= finding.check == network::QUORUM_CHECK;
         print_finding(args.output, &finding);
     };
-    match serve::load_config(&args.config) {
+    let config_file = args.config_file();
+    match serve::load_config(&config_file) {
         Ok(config) => {
-            report(check_config(&args.config, &config));
+            report(check_config(&config_file, &config));
             for deprecation in &config.deprecations {
                 let advice =
                     "switch to the new name when you no longer need to roll back to release 0.2";

@@ -1,8 +1,9 @@
-//! Checks this node's listen ports and the connections to its peers.
+//! Checks this node's listen ports, its DNS names and the connections to its peers.
 
 use std::{
+    collections::BTreeSet,
     io::ErrorKind,
-    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _, UdpSocket},
     time::Duration,
 };
 
@@ -31,13 +32,14 @@ pub(super) const QUORUM_CHECK: &str = "quorum";
 pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     let is_running =
         matches!(DataDir::open_existing(&config.node.data_dir), Err(DataDirError::Locked(_)));
-    for (key, address) in listen_addresses(config) {
+    for (key, address) in config.listen_addresses() {
         report(if is_running {
             check_port_listening(key, address)
         } else {
             check_port_free(key, address)
         });
     }
+    config.acme.names.iter().for_each(|name| report(check_dns(name)));
     // Probing the peers requires this node's certificate. If it cannot be loaded, stop silently,
     // because the configuration check has already reported the error.
     let Ok(identity) = serve::load_identity(config) else { return };
@@ -64,15 +66,20 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     }
 }
 
-fn listen_addresses(config: &Config) -> Vec<(&'static str, SocketAddr)> {
-    let mut addresses =
-        vec![("peer.listen", config.peer.listen), ("client.listen", config.client.listen)];
-    addresses
-        .extend(config.admin.token_file.as_ref().map(|_| ("admin.listen", config.admin.listen)));
-    addresses.extend(config.health.listen.map(|listen| ("health.listen", listen)));
-    addresses.extend(config.mesh.listen.map(|listen| ("mesh.listen", listen)));
-    addresses.extend(config.mosaic.listen.map(|listen| ("mosaic.listen", listen)));
-    addresses
+/// Checks that a name in `acme.names` is in DNS. Only the operator knows the public address of the
+/// node, so the finding shows the addresses for comparison.
+fn check_dns(name: &str) -> Finding {
+    match (name, 0).to_socket_addrs() {
+        Ok(addresses) => {
+            let addresses = BTreeSet::from_iter(addresses.map(|address| address.ip().to_string()));
+            Finding::ok("DNS", format!("{name} points to {}", Vec::from_iter(addresses).join(", ")))
+        }
+        Err(error) => Finding::warning(
+            "DNS",
+            format!("cannot resolve {name}: {error}"),
+            "create an A or AAAA record for this name: without one, ACME issues no certificate",
+        ),
+    }
 }
 
 /// Checks that a running node accepts connections on a configured port.
