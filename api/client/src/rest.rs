@@ -25,7 +25,7 @@ use serde::{
     Serialize,
     de::{DeserializeOwned, IgnoredAny},
 };
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 use tokio::time::timeout;
 
 use crate::{
@@ -338,7 +338,10 @@ impl Client {
     ) -> Result<Vec<ReceivedMessage>, ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
         let path = format!("/api/v1/messages/receive/{device}?{}", options.to_query());
-        parse(&self.call_authenticated(Method::GET, &path, None, options.wait).await?)
+        let body = self.call_authenticated(Method::GET, &path, None, options.wait).await?;
+        let messages: Vec<Box<RawValue>> = parse(&body)?;
+        let messages = messages.iter().map(|message| ReceivedMessage::from_json(message.get()));
+        messages.collect::<Result<_, _>>().map_err(|_| ClientError::InvalidResponse)
     }
 
     /// Tells the server that the given messages were received, which deletes them from the mailbox.

@@ -288,7 +288,7 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
     let rejection = || ApiError::parse(0, text.as_bytes(), None);
     match serde_json::from_str::<FrameHead>(text).ok()?.r#type.as_str() {
         "message" | "file" | "receipt" => {
-            let message: ReceivedMessage = serde_json::from_str(text).ok()?;
+            let message = ReceivedMessage::from_json(text).ok()?;
             shared.resume_state.lock().insert(&message).then_some(ClientEvent::Message(message))
         }
         "audio_stream" | "video_signal" => {

@@ -20,6 +20,7 @@ use crate::{
             FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id,
             validated,
         },
+        interoperable::{MAX_DEPTH, is_interoperable},
         metadata,
     },
 };
@@ -55,7 +56,7 @@ impl MessageRequest {
             request_report: object.flag("receipt"),
             content: content,
         })?;
-        let extra_fields = collect_extra_fields(object);
+        let extra_fields = collect_extra_fields(object)?;
         if message.content.len() + extra_fields.len() > policy.max_content_bytes {
             return Err(content_too_large(policy));
         }
@@ -101,12 +102,18 @@ const RESERVED_FIELDS: [&str; 18] = [
 
 /// Returns all fields that are not in `RESERVED_FIELDS`, as JSON text without the enclosing braces.
 /// If a field name occurs more than once, only its last value is kept.
-fn collect_extra_fields(object: &JsonObject<'_>) -> String {
+fn collect_extra_fields(object: &JsonObject<'_>) -> Result<String, Problem> {
     let mut extra_fields = Vec::new();
     for (index, (name, value)) in object.fields().enumerate() {
         let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
         if RESERVED_FIELDS.contains(&name) || is_repeated() {
             continue;
+        }
+        if !is_interoperable(value) {
+            return Err(Problem::from(codes::VALIDATION_FAILED).detail(format!(
+                "A custom field has a value that some recipients cannot parse. Use only valid \
+                 Unicode, numbers that fit a 64-bit float, and at most {MAX_DEPTH} levels of nesting."
+            )));
         }
         if !extra_fields.is_empty() {
             extra_fields.push(b',');
@@ -115,7 +122,7 @@ fn collect_extra_fields(object: &JsonObject<'_>) -> String {
         extra_fields.push(b':');
         extra_fields.extend_from_slice(value.get().as_bytes());
     }
-    String::from_utf8(extra_fields).expect("JSON is valid UTF-8")
+    Ok(String::from_utf8(extra_fields).expect("JSON is valid UTF-8"))
 }
 
 fn parse_content(object: &JsonObject<'_>) -> Result<Bytes, FieldError> {

@@ -3,5 +3,6 @@
 pub(crate) mod base64;
 pub(crate) mod fields;
 pub(crate) mod headers;
+mod interoperable;
 pub(crate) mod message;
 pub(crate) mod metadata;

@@ -516,3 +516,22 @@ async fn deeply_nested_json_gets_error_frame() {
     ws.send_raw(Message::text(ack)).await;
     assert_eq!(ws.next_json().await["code"], "validation_failed");
 }
+
+#[tokio::test]
+async fn custom_field_that_breaks_json_parsers_is_rejected() {
+    let server = TestServer::start();
+    server.relay.device("bob");
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let nested = |depth| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+    let mut send = async |value: &str| {
+        let frame = message("bob", "m1").to_string().replacen('{', &format!("{{\"x\":{value},"), 1);
+        alice.send_raw(Message::text(frame)).await;
+        alice.next_json().await
+    };
+    let long_integer = "9".repeat(5_000);
+    for value in ["1e999", &long_integer, r#""\ud800""#, r#"{"\udc00":1}"#, &nested(33)] {
+        assert_eq!(send(value).await["code"], "validation_failed", "{value}");
+    }
+    let valid = format!(r#"[null,true,-1,1e308,{{"a":"\ud83d\ude00"}},{}]"#, nested(31));
+    assert_eq!(send(&valid).await["type"], "accepted");
+}

@@ -1,6 +1,6 @@
 //! Sending, receiving and acknowledging messages.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -8,6 +8,7 @@ use heliograph_cluster_api::{
     model::{DeviceId, MessageId, Priority},
 };
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, value::RawValue};
 use utoipa::{
     PartialSchema, ToSchema,
     openapi::{Ref, RefOr, Schema, schema::AnyOfBuilder},
@@ -151,6 +152,23 @@ pub struct ReceivedMessage {
 }
 
 impl ReceivedMessage {
+    /// Parses a message, ignoring any field whose value cannot be parsed.
+    ///
+    /// Heliograph 0.2 accepts custom fields such as `"x":1e999`. Without this tolerance, any sender
+    /// could keep the recipient from reading its mailbox.
+    ///
+    /// # Errors
+    /// Returns an error if `json` is not an object with the fields that every message has.
+    pub fn from_json(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json).or_else(|_| {
+            let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json)?;
+            let readable = fields
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, serde_json::from_str(value.get()).ok()?)));
+            serde_json::from_value(Value::Object(readable.collect()))
+        })
+    }
+
     /// Returns the message id that the sender chose. The gateway may have given the message another
     /// id, but decryption needs the id that the sender used for encryption.
     pub fn original_id(&self) -> &MessageId {
@@ -401,6 +419,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn custom_field_that_cannot_be_parsed_is_ignored() {
+        let nested = |depth| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+        for value in ["1e999999", r#""\ud800""#, &nested(127), &nested(128), &nested(50_000)] {
+            let json = format!(
+                r#"{{"type":"message","message_id":"m1","sender_id":"mallory","x":{value},
+                "recipient_id":"alice","content":"aGk=","priority":"low","timestamp":1,"seq":7}}"#
+            );
+            let message = ReceivedMessage::from_json(&json).unwrap();
+            assert_eq!((message.seq, &*message.content), (7, &b"hi"[..]));
+        }
+    }
 
     #[test]
     fn sender_cannot_forge_report_or_file_with_additional_fields() {
