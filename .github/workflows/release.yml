@@ -1,0 +1,151 @@
+# Builds and publishes a release when a tag such as v0.3.0 is pushed. A manual run builds and tests
+# everything, but publishes nothing.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  metadata:
+    name: Check the version
+    runs-on: ubuntu-24.04
+    outputs:
+      version: ${{ steps.read.outputs.version }}
+      registry: ${{ steps.read.outputs.registry }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: read
+        run: |
+          version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+          if [ "$GITHUB_EVENT_NAME" = push ]; then
+            .ci/release-notes "${GITHUB_REF_NAME#v}"
+          fi
+          echo "version=$version" >>"$GITHUB_OUTPUT"
+          echo "registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}" >>"$GITHUB_OUTPUT"
+
+  test-linux:
+    name: Test on Linux
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1-bookworm
+      # The tests create namespaces and cgroups. --init reaps the processes that they kill.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/run
+
+  test-macos:
+    name: Test on macOS
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup update stable
+      # The chaos tests and many integration tests need Linux namespaces or /proc.
+      - run: cargo test --locked --workspace --exclude heliograph-chaos-tests --lib --bins
+      - run: .ci/smoke
+
+  packages:
+    name: Build packages for ${{ matrix.arch }}
+    strategy:
+      matrix:
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    # The binaries need the C library of this Debian release or a newer one.
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/dist
+      - name: Test the release binary
+        run: HELIOGRAPH_BIN=target/dist/heliograph .ci/smoke
+      - name: Pack the root file system of the image
+        run: tar --numeric-owner -C target/package/image -cf rootfs.tar .
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-${{ matrix.arch }}
+          path: target/package/heliograph*
+          if-no-files-found: error
+      - uses: actions/upload-artifact@v4
+        with:
+          name: rootfs-${{ matrix.arch }}
+          path: rootfs.tar
+          if-no-files-found: error
+
+  publish:
+    name: Publish
+    if: github.event_name == 'push'
+    needs: [metadata, test-linux, test-macos, packages]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      packages: write
+      # Cosign signs with the identity of this workflow, so there is no signing key to protect.
+      id-token: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      VERSION: ${{ needs.metadata.outputs.version }}
+      REGISTRY: ${{ needs.metadata.outputs.registry }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with:
+          path: artifacts
+      - uses: sigstore/cosign-installer@v3
+      - uses: azure/setup-helm@v4
+      - name: Sign in to the registry
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+
+      - name: Push and sign the image
+        run: |
+          image=$REGISTRY/heliograph
+          for arch in amd64 arm64; do
+            docker import --platform "linux/$arch" \
+              --change 'USER 10001:10001' \
+              --change 'ENTRYPOINT ["/usr/bin/heliograph"]' \
+              --change "LABEL org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
+              "artifacts/rootfs-$arch/rootfs.tar" "$image:$VERSION-$arch"
+            docker push "$image:$VERSION-$arch"
+          done
+          docker manifest create "$image:$VERSION" "$image:$VERSION-amd64" "$image:$VERSION-arm64"
+          digest=$(docker manifest push "$image:$VERSION" | tail -n 1)
+          cosign sign --yes --recursive "$image@$digest"
+
+      - name: Push and sign the chart
+        run: |
+          sed -i "s|^  repository: heliograph$|  repository: $REGISTRY/heliograph|" helm/heliograph/values.yaml
+          helm package helm/heliograph --destination release
+          helm push "release/heliograph-$VERSION.tgz" "oci://$REGISTRY/charts" 2>&1 | tee push.log
+          cosign sign --yes "$REGISTRY/charts/heliograph@$(sed -n 's/^Digest: //p' push.log)"
+
+      - name: Create the release
+        run: |
+          cp artifacts/packages-*/* release/
+          (cd release && sha256sum heliograph* >SHA256SUMS)
+          cosign sign-blob --yes --bundle release/SHA256SUMS.bundle release/SHA256SUMS
+          .ci/release-notes "$VERSION" >notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "Heliograph $VERSION" \
+            --notes-file notes.md release/*
