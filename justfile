@@ -23,6 +23,10 @@ test-interop *FILTER:
 docs:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
+# Build the documentation site in target/book and check its links.
+book:
+    .ci/docs book
+
 # Start a cluster, send messages, kill a node and restart.
 smoke:
     .ci/smoke
