@@ -12,24 +12,30 @@ heliograph_server::codes! {
          field of the response with your Ed25519 private key. Then send `public_key`, \
          `challenge` and `signature`. A challenge can be used once and expires after 5 minutes.";
     /// The billing webhook has a missing or invalid signature.
-    WEBHOOK_SIGNATURE_INVALID = 401 "webhook_signature_invalid", "Invalid webhook signature", "Copy the webhook's secret from the billing server into the file that is configured as \
-         `mesh.billing.webhook-secret-file`.";
+    WEBHOOK_SIGNATURE_INVALID = 401 "webhook_signature_invalid", "Invalid webhook signature",
+        "The billing server and Heliograph must share the same webhook secret. Copy the secret \
+         from the billing server into the file that the setting \
+         `mesh.billing.webhook-secret-file` names.";
     /// The billing server is unreachable or rejected the request.
     BILLING_UNAVAILABLE = 503 "billing_unavailable", "The billing server is unavailable", "Retry with the same Idempotency-Key to avoid creating a second order.";
     /// The account's plan does not allow sending messages.
-    PLAN_REQUIRED = 402 "plan_required", "The account's plan does not include messages to radios", "Choose a plan from /api/v1/mesh/plans and ask the operator for it.";
+    PLAN_REQUIRED = 402 "plan_required", "The account's plan does not include messages to radios",
+        "Choose a plan from /api/v1/mesh/plans, and ask the operator to give your account that \
+         plan.";
     /// The monthly message quota is exhausted.
     QUOTA_EXCEEDED = 402 "quota_exceeded", "Monthly message quota exceeded", "Wait until the quota resets, or upgrade to a larger plan. The `month_ends` field of \
          this response contains the reset time.";
     /// The account's plan does not include bulk sending or webhooks.
-    API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan that includes bulk sending and \
-         webhooks (`api` is true).";
+    API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features",
+        "Bulk sending and webhooks need a plan whose `api` field is true. Upgrade to such a \
+         plan, or send one message at a time.";
     /// The account has blocked the radio, or the radio has blocked the account.
     BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you have blocked this radio, or the radio's owner has blocked you. To remove \
          your own block, call DELETE /api/v1/mesh/blocks/….";
     /// The plan's member limit is reached.
-    TOO_MANY_MEMBERS = 409 "too_many_members", "The plan's member limit is reached", "Remove a member with DELETE /api/v1/mesh/members/…, or upgrade to a plan with more \
-         `members`.";
+    TOO_MANY_MEMBERS = 409 "too_many_members", "The plan's member limit is reached",
+        "Members are the other accounts that share your plan. Remove one with DELETE \
+         /api/v1/mesh/members/…, or upgrade to a larger plan.";
     /// The account has blocked the maximum number of radios.
     TOO_MANY_BLOCKS = 409 "too_many_blocks", "Too many blocked radios", "Unblock a radio with DELETE /api/v1/mesh/blocks/….";
     /// The account has the maximum number of webhooks.
@@ -44,25 +50,33 @@ heliograph_server::codes! {
     NODE_UNKNOWN = 404 "node_unknown", "No gateway has received a packet from this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its name \
          and public key. The next broadcast can take up to 3 hours.";
     /// The node number derived from the key belongs to another mesh node.
-    NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use", "Generate a new key pair. The node number is derived from the public key, so a new key \
-         gives a different number.";
+    NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use",
+        "The node number is the account's address on the mesh, and is derived from its public \
+         key there. Generate a new key pair to get a different number.";
     /// The account has no virtual node.
-    NODE_MISSING = 409 "node_missing", "The account has no virtual node yet", "Create a virtual node with PUT /api/v1/mesh/account/node.";
+    NODE_MISSING = 409 "node_missing", "The account has no virtual node yet",
+        "A virtual node is the account's identity on the radio mesh. Create one with PUT \
+         /api/v1/mesh/account/node.";
     /// The message id is already used by a different message.
     MESSAGE_ID_IN_USE = 409 "message_id_in_use", "The message id is already used by a different message", "Use a new message_id.";
     /// The packet id is already used by another pending message.
-    PACKET_ID_IN_USE = 409 "packet_id_in_use", "The packet id is already in use", "Get new ids from /api/v1/mesh/packet-ids and encrypt the message again.";
+    PACKET_ID_IN_USE = 409 "packet_id_in_use", "The packet id is already in use",
+        "Every radio packet needs its own id. Reserve new ids at /api/v1/mesh/packet-ids, and \
+         encrypt the message again with them.";
     /// The message cannot be deleted because it has not been transmitted yet.
     MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway to transmit it", "Wait until the message is transmitted or has failed, then delete it. If no gateway \
          transmits the message within a day, it fails and no longer counts toward your quota.";
     /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
-    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "No gateway in range of this radio can send plaintext (the radio's `takes_texts` field \
-         is false). Encrypt the message with the radio's `public_key`, and send the result in \
-         the `sealed` field.";
+    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted",
+        "This radio can be reached only with encrypted messages, so its `takes_texts` field is \
+         false. Encrypt the message with the radio's `public_key`, and send the result in the \
+         `sealed` field.";
     /// The plaintext message contains a word that the operator has blocked.
     TEXT_BLOCKED = 422 "text_blocked", "The text contains a blocked word", "Reword the text, or send it encrypted.";
     /// The account has tried too many keys for its virtual node.
-    TOO_MANY_KEY_CHANGES = 429 "too_many_key_changes", "The account has changed its node key too many times", "Keep using the current node key.";
+    TOO_MANY_KEY_CHANGES = 429 "too_many_key_changes", "The account has changed its node key too many times",
+        "The node key is the key pair that identifies the account on the radio mesh. Keep using \
+         the current key.";
     /// The account stores the maximum number of messages.
     ACCOUNT_FULL = 429 "account_full", "The account's message storage is full", "Delete old messages, or wait until they expire after 90 days.";
     /// The radio's hourly limit for messages from web users is reached.

@@ -23,25 +23,32 @@ heliograph_server::codes! {
     /// Too many new devices have registered from the client's IP address.
     REGISTRATIONS_MAX = 429 "too_many_registrations", "Too many registrations from your IP address", "Retry after the delay in the Retry-After header, or ask the operator for an invitation.";
     /// The code for linking two devices is unknown, expired or already used.
-    LINK_INVALID = 403 "link_invalid", "Invalid link code", "Create a new link code on the other device. A code links one device and expires after \
-         10 minutes.";
+    LINK_INVALID = 403 "link_invalid", "Invalid link code",
+        "A link code pairs two devices of one user. It works once and expires after 10 minutes. \
+         Create a new code on the other device.";
     /// The request accesses another device's mailbox.
     FORBIDDEN = 403 "forbidden", "A device can only read its own mailbox", "Use the device id that the API key belongs to.";
     /// The message content exceeds the size limit.
     CONTENT_TOO_LARGE = 413 "content_too_large", "The content is too large", "Send the content as a file, or split it. See /api/v1/gateway/status for the size limit.";
     /// The gateway has no record of the message.
-    MESSAGE_UNKNOWN = 404 "message_unknown", "Message not found", "Either the gateway never accepted the message, or the message's status has expired. \
-         The gateway keeps the status for `dedup_window_seconds` after the message leaves the \
-         mailbox.";
+    MESSAGE_UNKNOWN = 404 "message_unknown", "Message not found",
+        "Either the gateway never accepted the message, or it no longer remembers the message. \
+         After a message leaves the mailbox, the gateway remembers it for the time given as \
+         `dedup_window_seconds` in /api/v1/gateway/status.";
     /// The last chunk of a file arrived while earlier chunks are still missing.
-    CHUNKS_MISSING = 409 "chunks_missing", "Chunks of the file are missing", "This chunk was stored. Send the chunks listed in `missing` to complete the file.";
+    CHUNKS_MISSING = 409 "chunks_missing", "Chunks of the file are missing",
+        "The gateway stored the chunk that you just sent. To complete the file, send the chunks \
+         listed in the field `missing`.";
     /// The file already has the maximum number of recipients.
-    RECIPIENTS_MAX = 409 "too_many_recipients", "The file has too many recipients", "A file can have at most 256 recipients. Upload it again with a new message_id.";
+    RECIPIENTS_MAX = 409 "too_many_recipients", "The file has too many recipients",
+        "One upload can have at most 256 recipients. For more recipients, upload the file again \
+         with a new message_id.";
     /// The file has expired.
-    FILE_GONE = 410 "file_expired", "The file has expired", "The file is no longer stored. Upload it again with a new message_id.";
+    FILE_GONE = 410 "file_expired", "The file has expired",
+        "Upload the file again with a new message_id.";
     /// Every copy of a part of the file is lost.
-    FILE_LOST = 410 "file_lost", "The gateway has lost the file", "The gateway has lost every copy of a part of this file. Ask the sender to send the \
-         file again.";
+    FILE_LOST = 410 "file_lost", "The gateway has lost the file",
+        "Ask the sender to send the file again.";
     /// The requested byte range is outside the file.
     RANGE_NOT_THERE = 416 "range_not_satisfiable", "The requested range is outside the file", "Request a range that starts before the end of the file. The Content-Range header \
          contains the file size.";
@@ -54,8 +61,10 @@ heliograph_server::codes! {
     /// The client sent an `auth` frame on a connection that is already authenticated.
     ALREADY_AUTHENTICATED = 409 "already_authenticated", "The connection is already authenticated", "Open a new connection to use a different API key.";
     /// The frame's sender is a device that is not attached to the connection.
-    NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection", "First send {\"type\":\"attach\",\"token\":API_KEY} with the API key of the device in \
-         `sender_id`. Or omit `sender_id` to send as the device that opened the connection.";
+    NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection",
+        "To send as another device, first attach that device: send \
+         {\"type\":\"attach\",\"token\":API_KEY} with its API key. To send as the device that \
+         opened the connection, omit `sender_id`.";
     /// The connection already has the maximum number of attached devices.
     ATTACHED_MAX = 409 "too_many_attached_devices", "Too many devices are attached to this connection", "Open another connection to attach more devices.";
     /// The frame's `type` field is missing or unknown.

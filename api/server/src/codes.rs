@@ -14,15 +14,18 @@ crate::codes! {
     /// The API key is unknown or has been revoked.
     TOKEN_INVALID = 401 "token_invalid", "The API key is not valid", "Register the device again to get a new API key.";
     /// Metrics were requested from outside the allowed monitoring networks.
-    ADDRESS_NOT_ALLOWED = 403 "address_not_allowed", "Metrics are restricted to monitoring networks", "Use the health port, or connect from a network listed in `metrics.allowed-cidrs`.";
+    ADDRESS_NOT_ALLOWED = 403 "address_not_allowed", "Metrics are restricted to monitoring networks",
+        "Connect from a network listed in the setting `metrics.allowed-cidrs`, or read the \
+         metrics from the node's separate port for health checks.";
     /// An operator has banned the device.
     DEVICE_BANNED = 403 "device_banned", "The device is banned", "Contact the operator of this relay.";
     /// An operator has banned the client's IP address.
     ADDRESS_BANNED = 403 "address_banned", "Your IP address is banned", "Contact the operator of this relay.";
     /// The recovery code is wrong or no longer valid.
-    RECOVERY_INVALID = 403 "recovery_invalid", "The recovery code is not valid", "Check the device id and the recovery code. Each code works only once, and only for a \
-         phone that has its own key. If you have no valid code, ask the operator to make the \
-         device id available again.";
+    RECOVERY_INVALID = 403 "recovery_invalid", "The recovery code is not valid",
+        "Check the device id and the recovery code. A code works only once, and the new phone \
+         must register with its own public key. If you have no valid code, ask the operator to \
+         release the device id.";
     /// The recipient does not accept messages from the sender.
     NOT_ACCEPTED = 403 "not_accepted", "The recipient does not accept the message", "Contact the recipient in another way and ask them to approve your device id.";
     /// The route or resource does not exist.
@@ -47,13 +50,16 @@ crate::codes! {
     RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set recently", "To set another recovery code now, send a valid existing code in `recovery_code`. \
          Otherwise, wait until a replaced code expires, which takes two weeks.";
     /// A device has reached its limit of linked devices.
-    LINKS_FULL = 409 "too_many_links", "One of the devices has too many linked devices", "Remove a link that is no longer needed.";
+    LINKS_FULL = 409 "too_many_links", "One of the devices has too many linked devices",
+        "A device can share its messages with at most 8 linked devices. Unlink one with DELETE \
+         /api/v1/devices/link/….";
     /// The request requires a body but has none.
     LENGTH_REQUIRED = 411 "length_required", "The request has no body", "Send a body with Content-Length or chunked coding.";
     /// A condition in `If-Match` or `If-None-Match` is false or not supported.
     PRECONDITION_FAILED = 412 "precondition_failed", "The precondition failed", "Send the request without If-Match and If-None-Match.";
     /// The request body exceeds the size limit and was not read.
-    BODY_TOO_LARGE = 413 "body_too_large", "The body is too large", "Send a smaller body. The status endpoint lists the size limits.";
+    BODY_TOO_LARGE = 413 "body_too_large", "The body is too large",
+        "Send a smaller body. For the MOSA API, /api/v1/gateway/status lists the size limits.";
     /// The `Content-Type` of the request body is not JSON.
     UNSUPPORTED_MEDIA_TYPE = 415 "unsupported_media_type", "The body must be application/json", "Send `Content-Type: application/json`.";
     /// The request body is compressed.

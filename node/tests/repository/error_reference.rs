@@ -39,8 +39,8 @@ object with `field`, `code` and `detail`. The code of a field is `missing`, `wro
 `too_long`, `too_many`, `out_of_range` or `unknown_value`.
 
 On a WebSocket connection, errors arrive as `error` or `auth_error` frames. These frames have the
-same `code` and `detail` as an HTTP error, but no status. [WebSocket frames](websocket.md) describes
-the frames and the close codes.
+same `code` and `detail` as an HTTP error, but no status. The [WebSocket reference](websocket.md)
+describes the frames and the close codes.
 
 ## Retries
 
