@@ -17,19 +17,23 @@ pub(crate) struct ServeArgs {
     ///
     /// The first start creates the configuration, certificates and admin token in the data
     /// directory. For a public name, the server listens on port 443 and gets its certificate from
-    /// Let's Encrypt, whose terms of service you thereby accept. For localhost, another private
-    /// name or an IP address, the server listens on port 8443 and signs its own certificate.
+    /// Let's Encrypt. By using a public name, you accept the terms of service of Let's Encrypt. For
+    /// localhost, another private name or an IP address, the server listens on port 8443 and signs
+    /// its own certificate.
     #[arg(long, value_name = "NAME")]
     pub(crate) domain: Option<Domain>,
-    /// Data directory for --domain (default: `/var/lib/heliograph` for root and for the owner of
-    /// that directory, otherwise `~/.local/share/heliograph/server`)
+    /// Directory in which a server started with --domain keeps its data
+    ///
+    /// The default is `/var/lib/heliograph` if you are root or own that directory. For other users,
+    /// the default is `~/.local/share/heliograph/server`.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Run the node that this TOML configuration file describes
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Validate the configuration and the files it references, then exit; with --domain, set up the
-    /// server first
+    /// Validate the configuration and the files that it refers to, and then exit
+    ///
+    /// With --domain, the command first creates the configuration if it does not exist.
     #[arg(long)]
     pub(crate) check: bool,
     /// Shut down when standard input is closed; `heliograph dev` uses this so that its nodes stop

@@ -9,10 +9,10 @@ use crate::cli::{cluster::AdminArgs, console::OutputFormat};
 /// Arguments of `backup`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The backup contains every message that was accepted before the backup started and was \
-         still unacknowledged when it finished. Each backup is encrypted with its own keys and \
-         cannot be read without them. Data that the cluster deletes later stays readable in the \
-         backup until those keys are destroyed. See docs/guides/backup.md."
+    after_help = "The backup contains every message that waited for its recipient from the start \
+        of the backup to its end. Each backup is encrypted with its own keys. A message that the \
+        cluster deletes later remains readable in the backup until you destroy the backup's \
+        keys. See docs/guides/backup.md."
 )]
 pub(crate) struct BackupArgs {
     /// Directory to write the backup to, which must be empty or not exist
@@ -28,10 +28,11 @@ pub(crate) struct BackupArgs {
     /// encryption keys are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
-    /// Directory for the backup's encryption keys, required for S3 (default: `keys` in the backup)
+    /// Directory to write the backup's encryption keys to (default: the directory `keys` inside the
+    /// backup)
     ///
-    /// With --into, the keys are written to a subdirectory that has the same timestamp as the
-    /// backup.
+    /// A backup to S3 requires this option. With --into, each backup's keys get their own
+    /// subdirectory.
     #[arg(long, value_name = "DIR")]
     pub(crate) keys: Option<PathBuf>,
     /// Directory in which to stage the backup before an S3 upload (default: the system's temporary
@@ -46,10 +47,10 @@ pub(crate) struct BackupArgs {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Run this command once for each initial member of the new cluster, using that node's \
-     configuration and the same backup. Then start all nodes. The new cluster has its own id \
-     and certificates. Its configuration sets the number of nodes, and the backup sets the \
-     number of shards. See docs/guides/backup.md."
+    after_help = "Run this command on every node of the new cluster, each time with the same \
+        backup. Then start all nodes. The new cluster has its own id and certificates. It can \
+        have a different number of nodes than the old cluster, but it keeps the number of \
+        shards. See docs/guides/backup.md."
 )]
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`

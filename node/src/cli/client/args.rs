@@ -25,12 +25,12 @@ use crate::{
 /// as.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
-    /// Id of the device on whose behalf the command runs (default: from the context, which is
-    /// `alice` for `heliograph dev`)
+    /// Id of the device that the command acts as (default: the device saved with
+    /// `heliograph context`, or `alice` on a development cluster)
     #[arg(long, value_name = "ID", env = "HELIOGRAPH_DEVICE")]
     pub(crate) device: Option<String>,
-    /// File that holds the device's private key, created if it does not exist (default: a file in
-    /// the context)
+    /// File that holds the device's private key, created if it does not exist (default: the key
+    /// file that `heliograph context show` prints)
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     /// The options that select the context, which provides the values of missing options.
@@ -41,17 +41,20 @@ pub(crate) struct DeviceArgs {
 /// Options that identify the local device and the nodes to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// Comma-separated node URLs, tried in order (default: from the context)
+    /// Comma-separated node URLs, tried in order (default: the URLs saved with
+    /// `heliograph context`)
     #[arg(long, value_name = "URL", value_delimiter = ',', env = "HELIOGRAPH_URL")]
     pub(crate) url: Vec<String>,
     /// The id and key file of the device that the command acts as. The device is registered with
     /// the cluster on first use.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
-    /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
+    /// CA certificate (PEM) for verifying the nodes' TLS certificates, such as the client-ca.crt
+    /// that `heliograph init-tls` creates
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// Public host name of the cluster; needed only if it differs from the host names in --url
+    /// Public host name of the cluster; needed only if --url uses another name, such as the address
+    /// of one node
     #[arg(long, value_name = "HOST")]
     pub(crate) gateway_name: Option<String>,
     /// Output format
@@ -242,11 +245,11 @@ impl FileSendArgs {
 /// Arguments of `contact`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Each contact is stored as NAME.contact next to the device's key file, so you can also \
-         add a contact by copying its file there. Public keys are never fetched from the relay, \
-         because the relay could substitute its own.\n\nThe policy, approve, block and reset \
-         commands control which senders the device accepts. Those settings are stored in the \
-         cluster."
+    after_help = "A contact is another device's id and public key. Each contact is stored in a \
+        file NAME.contact, in the same directory as your key file. The command never asks the \
+        server for a public key, because a malicious server could return a false key.\n\nThe \
+        subcommands `policy`, `approve`, `block` and `reset` control who may send messages to \
+        this device. The cluster stores those rules."
 )]
 pub(crate) struct ContactArgs {
     /// The subcommand to run.
@@ -283,8 +286,10 @@ pub(crate) enum ContactCommand {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Which senders this device accepts messages from, in addition to those allowed with
-        /// `contact approve`
+        /// Who may send to this device: everyone, only devices that it writes to from now on
+        /// (`contacted`), or only senders allowed with `contact approve`
+        ///
+        /// Approved senders are always accepted.
         #[arg(value_enum)]
         accept: SenderPolicyArg,
     },

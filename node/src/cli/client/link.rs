@@ -37,10 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Arguments of `link`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "After linking, each device receives a copy of every new message sent to the other. The \
-         devices exchange their decryption keys without revealing them to the relay. Unlinking \
-         does not revoke those keys. If you no longer control a linked device, replace your key \
-         with `heliograph recovery`."
+    after_help = "Two linked devices each receive a copy of the other's new messages. They share \
+        their decryption keys, which the server never sees. A device still knows your key after \
+        you unlink it. If you lose a linked device, replace your key with `heliograph recovery`."
 )]
 pub(crate) struct LinkArgs {
     /// The subcommand to run.
@@ -58,7 +57,7 @@ enum LinkCommand {
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// Link to another device by using its link code
+    /// Link this device to another device of yours, so that each receives the other's messages
     Accept {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]

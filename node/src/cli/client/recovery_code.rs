@@ -41,11 +41,12 @@ enum RecoveryCommand {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Current recovery code, to revoke it immediately; otherwise it stays valid for 2 weeks
+        /// Your previous recovery code, which is then revoked at once; without this option, the
+        /// previous code stays valid for 2 more weeks
         #[arg(long, value_name = "CODE")]
         old: Option<String>,
     },
-    /// Use a recovery code to transfer a lost device's id to a new key; the lost device can then no
+    /// Use a recovery code to give a lost device's id to this device; the lost device can then no
     /// longer connect
     Use {
         /// The options that select the device to recover and the cluster nodes to connect to. The

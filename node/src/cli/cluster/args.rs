@@ -32,8 +32,7 @@ pub(super) enum ClusterCommand {
     Join(JoinArgs),
     /// Allow a node that lost its disk to rejoin, and print its single-use join token
     Replace(NodeChangeArgs),
-    /// Transfer a node's Raft leaderships to other nodes until it restarts; the node keeps its
-    /// replicas
+    /// Move Raft leaders and clients away from a node, so that the node can be stopped safely
     Drain(DrainArgs),
     /// Undo `cluster drain` so that a node serves clients again, or cancel a node's removal
     Undrain(NodeChangeArgs),
@@ -45,11 +44,9 @@ pub(super) enum ClusterCommand {
     Settings(StatusArgs),
     /// List, retry or drop dead letters (internal messages that keep failing)
     DeadLetters(DeadLettersArgs),
-    /// Stop trying to repair large messages and files (blobs) that every replica has lost, and
-    /// clear the alarm
+    /// Accept that large messages and files (blobs) are lost on all replicas, and clear their alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
-    /// Recover messages from the copies that a node saved when its replicas diverged from the
-    /// majority, or delete the copies
+    /// Recover messages that one node still has but the majority of the nodes has lost
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
@@ -64,25 +61,24 @@ pub(super) enum ClusterCommand {
     /// Enable the features of a new release after all nodes were upgraded; nodes can then no longer
     /// be downgraded
     FinishUpgrade(StatusArgs),
-    /// Restore Raft quorum from the stopped surviving nodes after a majority of nodes was lost
-    /// permanently (LOSES DATA)
+    /// Rebuild the cluster from the remaining nodes, after most nodes were permanently lost (LOSES
+    /// DATA)
     Recover(RecoverQuorumArgs),
 }
 
 /// The subcommands of `cluster clock`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClockCommand {
-    /// Accept a forward jump of the wall clock, and delete the data that expired in the skipped
-    /// time
+    /// Confirm that a forward jump of the system clock is correct, and delete the data that is now
+    /// expired
     ///
-    /// The cluster does not follow a large jump of the wall clock by itself. Run this command after
-    /// an outage of more than 1 hour, or after a slow clock was corrected. Check the time on the
-    /// nodes first: deleted data cannot be recovered.
+    /// If the system clock jumps ahead by more than 1 hour, the cluster delays the expiry of data.
+    /// An outage of more than 1 hour also counts as a jump. Check the time on the nodes before you
+    /// confirm, because deleted data cannot be recovered.
     Confirm(StatusArgs),
-    /// Set the cluster's internal clock back to the system time, if that clock is ahead
+    /// Move the cluster's date back to the system time, if the cluster's date is in the future
     ///
-    /// The internal clock decides when data expires. Nothing is deleted. Messages and files keep
-    /// their remaining retention time.
+    /// No data is deleted. Each message and file still expires after the time that it had left.
     Reset(StatusArgs),
 }
 
@@ -96,7 +92,8 @@ pub(crate) struct AdminArgs {
     /// File that contains the admin token, as set in the nodes' `admin.token-file`
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
+    /// CA certificate (PEM) for verifying the nodes' TLS certificates, such as the client-ca.crt
+    /// that `heliograph init-tls` creates
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
     /// The options that select the context, which provides the values of missing options.
@@ -165,9 +162,11 @@ pub(super) struct DrainArgs {
 /// Arguments of `cluster certificates`.
 #[derive(Debug, Args)]
 pub(super) struct CertificatesArgs {
-    /// Enable automatic renewal by storing the CA that `init-tls` created in DIR in the cluster
+    /// Store the certificate authority (CA) in the cluster, so that certificates renew
+    /// automatically
     ///
-    /// An attacker who compromises a node can then issue node certificates.
+    /// DIR is the directory that `heliograph init-tls` created. An attacker who compromises a node
+    /// can then use the CA to issue node certificates.
     #[arg(long, value_name = "DIR", conflicts_with = "delete_ca")]
     pub(super) store_ca: Option<PathBuf>,
     /// Disable automatic renewal by deleting the CA from the cluster
@@ -207,9 +206,9 @@ fn setting_names() -> PossibleValuesParser {
 /// Arguments of `cluster dead-letters`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A dead letter is an internal message that keeps failing. Such messages pass between \
-         stored objects, such as accounts, orders and files. Messages between devices never \
-         become dead letters. See docs/runbooks/HeliographDeadLetters.md."
+    after_help = "The cluster sends internal messages, for example to update an account after a \
+        payment. A dead letter is an internal message that keeps failing. Users' messages never \
+        become dead letters. See docs/runbooks/HeliographDeadLetters.md."
 )]
 pub(super) struct DeadLettersArgs {
     /// The subcommand to run.
@@ -220,8 +219,8 @@ pub(super) struct DeadLettersArgs {
 /// The subcommands of `cluster dead-letters`.
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLettersCommand {
-    /// List dead letters (internal messages that keep failing), and nodes that are low on disk
-    /// space
+    /// List dead letters (internal messages that keep failing); also list the nodes that are low on
+    /// disk space
     List(StatusArgs),
     /// Try again to deliver dead letters (failed internal messages), after you have fixed the cause
     /// of the failure
@@ -261,9 +260,9 @@ impl FromStr for DeadLetterSelector {
 /// Arguments of `cluster accept-blob-loss`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A blob holds the content of a large message or a file. The recipient of a lost blob \
-         still gets a notification, which says that the content is lost. See \
-         docs/runbooks/HeliographBlobsLost.md."
+    after_help = "A blob holds the content of a large message or a file. If a blob is lost, the \
+        recipient gets a notification about the loss instead of the content. See \
+        docs/runbooks/HeliographBlobsLost.md."
 )]
 pub(super) struct AcceptBlobLossArgs {
     /// Confirm that the lost messages and files are gone permanently; the cluster stops trying to
@@ -277,20 +276,20 @@ pub(super) struct AcceptBlobLossArgs {
 
 /// Arguments of `cluster salvage`.
 #[derive(Debug, Args)]
-#[command(after_help = "A node saves a copy of a replica when the replica has diverged from \
-    the majority, usually after another node's disk was restored from a snapshot. This command is \
-    safe to repeat. See docs/runbooks/HeliographReplicaDiverged.md.")]
+#[command(after_help = "The majority can lose messages if a node's disk is restored from an old \
+    snapshot. A node that still has those messages saves a copy of its replica. This command \
+    recovers the messages from that copy, and is safe to repeat. See \
+    docs/runbooks/HeliographReplicaDiverged.md.")]
 pub(super) struct SalvageArgs {
-    /// Id of the node whose replica diverged from the majority, as shown in the `replica-diverged`
-    /// alarm
+    /// Id of the node that raised the `replica-diverged` alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Delete the node's saved copies of diverged replicas after their messages were recovered, and
-    /// clear the alarm
+    /// Delete the saved data from which you have recovered the messages, and clear the
+    /// `replica-diverged` alarm
     #[arg(long)]
     pub(super) discard: bool,
-    /// With --discard, delete the node's saved copies of diverged replicas even if some of their
-    /// messages were not recovered
+    /// Let --discard proceed even if some messages are not yet recovered; those messages are lost
+    /// permanently
     #[arg(long, requires = "discard")]
     pub(super) yes_lose_data: bool,
     /// Options for connecting to the admin API.

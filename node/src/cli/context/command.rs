@@ -24,12 +24,13 @@ use crate::{
 /// The subcommands of `context`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A context holds a cluster's URLs and your credentials for it, so that commands need \
-         no connection options. Contexts are stored in ~/.config/heliograph (or below \
-         $XDG_CONFIG_HOME). The built-in context `dev` is the running `heliograph dev` cluster.\n\n\
-         A command uses the first of these: --data-dir, --context, $HELIOGRAPH_CONTEXT, the \
-         current context, and a running `heliograph dev`. Other options override the values of \
-         the context. A context is never used with a --url that does not belong to it."
+    after_help = "A context holds a cluster's URLs and your credentials for it, so that commands \
+        need no connection options. Contexts are stored in ~/.config/heliograph (or below \
+        $XDG_CONFIG_HOME). The built-in context `dev` is the running `heliograph dev` \
+        cluster.\n\nTo choose a cluster, a command uses the first of these that is present: \
+        --data-dir, --context, $HELIOGRAPH_CONTEXT, the context selected with `context use`, and \
+        a running `heliograph dev`. A command sends a context's credentials only to the URLs \
+        that are saved in that context."
 )]
 pub(crate) enum ContextCommand {
     /// Save a cluster's URLs and your credentials under a name
@@ -71,11 +72,11 @@ pub(crate) struct AddArgs {
     /// Id of the device that client commands act as by default
     #[arg(long, value_name = "ID", requires = "url")]
     device: Option<String>,
-    /// File that holds the device's private key (default: a file in the context, created on first
-    /// use)
+    /// File that holds the device's private key (default: a new key file, created on first use)
     #[arg(long, value_name = "FILE", requires = "device")]
     key_file: Option<PathBuf>,
-    /// Public host name of the cluster; needed only if it differs from the host names in --url
+    /// Public host name of the cluster; needed only if --url uses another name, such as the address
+    /// of one node
     #[arg(long, value_name = "HOST", requires = "url")]
     gateway_name: Option<String>,
     /// Comma-separated admin API URLs for operator commands such as `cluster status`
@@ -84,7 +85,8 @@ pub(crate) struct AddArgs {
     /// File that contains the admin token; the context keeps a copy that only you can read
     #[arg(long, value_name = "FILE", requires = "admin_url")]
     token_file: Option<PathBuf>,
-    /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
+    /// CA certificate (PEM) for verifying the nodes' TLS certificates, such as the client-ca.crt
+    /// that `heliograph init-tls` creates
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Also make the new context the current one

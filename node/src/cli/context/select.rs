@@ -21,11 +21,14 @@ const MAX_FILE_NAME_BYTES: usize = 64;
 /// The options that select the cluster that a command connects to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ContextArgs {
-    /// Context to use (default: the current context, or else a running `heliograph dev`)
+    /// Name of the connection settings saved with `heliograph context` (default: the name selected
+    /// with `context use`, or else the running `heliograph dev` cluster)
     #[arg(long, value_name = "NAME", env = "HELIOGRAPH_CONTEXT", value_parser = parse_name)]
     pub(crate) context: Option<String>,
-    /// Data directory of the `heliograph dev` cluster to use instead of a context; operator
-    /// commands also accept the data directory of a single server
+    /// Connect to the `heliograph dev` cluster that runs in this data directory
+    ///
+    /// Commands that use the admin API also accept the data directory of
+    /// `heliograph serve --domain`.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }

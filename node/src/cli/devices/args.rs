@@ -25,7 +25,7 @@ pub(super) enum DevicesCommand {
     Invitations(ListArgs),
     /// Revoke an invitation, without affecting devices that already used it
     RevokeInvitation(RevokeInvitationArgs),
-    /// Approve a request to transfer an existing device id to a device with a new key
+    /// Approve a new device's request to take over the id of an existing device
     ApproveTakeover(ApproveTakeoverArgs),
     /// List pending requests to take over a device id
     Takeovers(ListArgs),
@@ -40,7 +40,8 @@ pub(super) enum DevicesCommand {
     Ban(DeviceArgs),
     /// Allow a banned device to register again
     Unban(DeviceArgs),
-    /// Import device ids and public keys from another server, reserving the ids for their owners
+    /// Import device ids and public keys from another server; each id is then reserved for the
+    /// device with that key
     Import(ImportArgs),
 }
 
@@ -81,18 +82,20 @@ pub(super) struct DeviceArgs {
 /// Arguments of `devices quota`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Quotas that you omit are unchanged. Pass `default` as a value to remove that override. \
-         Changes take effect on all nodes within 1 second, including for connected devices."
+    after_help = "The command changes only the quotas that you name. To return a quota to the \
+        cluster's default, pass `default` as its value. Changes take effect on all nodes within \
+        1 second, including for connected devices."
 )]
 pub(super) struct QuotaArgs {
     /// Id of the device
     #[arg(value_name = "ID")]
     pub(super) device: String,
-    /// Maximum number of undelivered messages from this device, or `none` for no limit
+    /// Maximum number of messages that this device has sent and that still wait for their
+    /// recipients, or `none` for no limit
     #[arg(long, value_name = "COUNT", value_parser = parse_count_or_none)]
     pub(super) stored_messages: Option<QuotaValue<u32>>,
-    /// Maximum total size of undelivered messages from this device, such as 1GiB, or `none` for no
-    /// limit
+    /// Maximum total size of the messages that this device has sent and that still wait for their
+    /// recipients, such as 1GiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) stored_size: Option<QuotaValue<u64>>,
     /// Maximum total size of this device's files, such as 1GiB, or `none` for no limit
@@ -104,8 +107,9 @@ pub(super) struct QuotaArgs {
     /// Maximum total size of this device's mailbox, such as 64MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) mailbox_size: Option<QuotaValue<u64>>,
-    /// Maximum bytes per second for this device, such as 64KiB, or `none` for no limit; applies
-    /// separately to each node and to sending and receiving
+    /// Bandwidth limit of this device in bytes per second, such as 64KiB, or `none` for no limit
+    ///
+    /// Each node applies the limit on its own, and counts sending and receiving separately.
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) rate: Option<QuotaValue<u64>>,
     /// Reset all of this device's quotas to the defaults

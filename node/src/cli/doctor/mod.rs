@@ -29,11 +29,11 @@ const PACKAGE_CONFIG_FILE: &str = "/etc/heliograph/heliograph.toml";
 /// Arguments of `doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Configuration file of the node that `doctor` should check (default:
-    /// `/etc/heliograph/heliograph.toml`, or else the server that `serve --domain` set up)
+    /// Configuration file of the node to check (default: `/etc/heliograph/heliograph.toml` if it
+    /// exists, or else the file that `serve --domain` created)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Data directory of a server that was set up with `serve --domain` and `--data-dir`
+    /// Data directory of the server to check, if you passed `--data-dir` to `serve --domain`
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     data_dir: Option<PathBuf>,
     /// Output format

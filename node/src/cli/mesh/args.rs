@@ -20,12 +20,12 @@ pub(super) enum MeshCommand {
     Gateway(GatewayCommand),
     /// Give a Meshtastic web user a subscription plan, or extend the user's current plan
     Grant(GrantArgs),
-    /// Add messages back to the number that a Meshtastic web user may send this month
+    /// Refund messages to the monthly message quota of a user of the Meshtastic web app
     Refund(RefundArgs),
     /// Show the delivery status of a message between a web user and a Meshtastic radio, without its
     /// content
     Message(MessageArgs),
-    /// List orders for subscription plans whose payment is incomplete or too high
+    /// List the subscription orders that are unpaid, only partly paid, or overpaid
     Orders(ListArgs),
     /// List webhooks whose deliveries are failing
     Webhooks(ListArgs),
@@ -34,7 +34,10 @@ pub(super) enum MeshCommand {
 /// Arguments of `mesh refund`.
 #[derive(Debug, Args)]
 pub(super) struct RefundArgs {
-    /// Account id from the user's account page, or the `sub` claim from an external token issuer
+    /// Id of the user's account, as shown on the account page
+    ///
+    /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
+    /// user's token.
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
     /// Number of messages to add back to the user's monthly quota
@@ -48,7 +51,10 @@ pub(super) struct RefundArgs {
 /// Arguments of `mesh message`.
 #[derive(Debug, Args)]
 pub(super) struct MessageArgs {
-    /// Account id from the user's account page, or the `sub` claim from an external token issuer
+    /// Id of the user's account, as shown on the account page
+    ///
+    /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
+    /// user's token.
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
     /// Id of the Meshtastic message, as shown in the web app
@@ -62,7 +68,10 @@ pub(super) struct MessageArgs {
 /// Arguments of `mesh grant`.
 #[derive(Debug, Args)]
 pub(super) struct GrantArgs {
-    /// Account id from the user's account page, or the `sub` claim from an external token issuer
+    /// Id of the user's account, as shown on the account page
+    ///
+    /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
+    /// user's token.
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
     /// Name of a plan in `mesh.plans`
@@ -84,7 +93,8 @@ pub(super) enum GatewayCommand {
     Add(GatewayArgs),
     /// List the gateway radios that have connected to the cluster
     List(ListArgs),
-    /// Stop transmitting through a gateway, while still receiving from it
+    /// Stop sending messages through a gateway radio; the cluster still receives messages from the
+    /// radio
     Pause(GatewayArgs),
     /// Resume sending messages through a gateway radio that was paused
     Resume(GatewayArgs),

@@ -68,22 +68,21 @@ pub(super) enum MosaicCommand {
         #[arg(value_name = "KEY", required = true)]
         users: Vec<PublicKey>,
     },
-    /// Look up which servers a user uses or which URLs a server has, or announce that you use this
-    /// server
+    /// Look up a user's Mosaic servers or a server's URLs, or announce which server you use
     #[command(
-        after_help = "The lists are stored in the BitTorrent distributed hash table (DHT), so \
-        the server must set `mosaic.dht-bootstrap-nodes`. A development cluster runs a private DHT \
-        that other machines cannot reach."
+        after_help = "This command reads and writes entries in the BitTorrent distributed hash \
+            table (DHT). It works only if the Mosaic server has joined the DHT with \
+            `mosaic.dht-bootstrap-nodes`. A development cluster uses its own private DHT."
     )]
     Bootstrap {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// File that holds your secret key; if set, the command publishes the list of servers that
-        /// you use, with this server first
+        /// File with your secret key; pass it to announce this server as your first Mosaic server
         #[arg(long, value_name = "FILE", conflicts_with = "key")]
         key_file: Option<PathBuf>,
-        /// Comma-separated Mosaic roles in which you use this server: outbox, inbox, encryption
+        /// Comma-separated list of what this server stores for you: outbox (your records), inbox
+        /// (public records sent to you), encryption (private records sent to you)
         #[arg(
             long,
             value_name = "ROLE",
@@ -104,14 +103,16 @@ pub(super) enum MosaicCommand {
         /// File that holds your secret key
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
-        /// Remove all of your records and blobs, except those with a timestamp in the future
+        /// Remove all records and uploaded files (blobs) that you have published; a record that is
+        /// dated in the future is kept
         #[arg(long, conflicts_with_all = ["records", "blobs"])]
         all: bool,
         /// Hash of an uploaded file (blob) to remove, as 64 hexadecimal digits; repeat the flag for
         /// several files
         #[arg(long = "blob", value_name = "HASH", value_parser = parse_blob_hash)]
         blobs: Vec<Reference>,
-        /// Ids or addresses (moref0…) of up to 100 Mosaic records to remove
+        /// Up to 100 Mosaic records to remove, each given by its id or its Mosaic address (both
+        /// start with moref0)
         #[arg(value_name = "ID", required_unless_present_any = ["all", "blobs"])]
         records: Vec<Reference>,
     },
@@ -137,7 +138,7 @@ pub(super) enum MosaicCommand {
         /// Permanently delete the hidden Mosaic data instead of only hiding it
         #[arg(long)]
         remove: bool,
-        /// Public key of a user (mopub0…), record id (moref0…) or blob hash
+        /// A user's public key (mopub0…), a record's id (moref0…) or an uploaded file's hash
         #[arg(value_name = "KEY")]
         key: String,
         /// Options for connecting to the admin API.
@@ -147,7 +148,7 @@ pub(super) enum MosaicCommand {
     /// Make a hidden user, record or uploaded file (blob) visible again; data that was deleted is
     /// not restored
     Unhide {
-        /// Public key of a user (mopub0…), record id (moref0…) or blob hash
+        /// A user's public key (mopub0…), a record's id (moref0…) or an uploaded file's hash
         #[arg(value_name = "KEY")]
         key: String,
         /// Options for connecting to the admin API.
@@ -177,8 +178,8 @@ pub(super) enum MosaicCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Decline replies that await moderation; a declined reply is not made public, but the users
-    /// that it notifies can still read it
+    /// Refuse to publish replies that wait for a moderator; the users to whom a reply is addressed
+    /// can still read it
     Decline {
         /// Ids of the replies to decline (moref0…)
         #[arg(value_name = "ID", required = true)]
@@ -203,9 +204,10 @@ pub(super) enum MosaicCommand {
     /// Permanently remove the stored Mosaic data that matches filters for author, type and age
     #[command(
         group = ArgGroup::new("selection").args(["key", "kind", "older_than"]).required(true).multiple(true),
-        after_help = "Key schedules (records that authorize a user's subkeys) are removed only with \
-             --kind 000000000001000e. The data of a user that an operator has added is removed \
-             only if --key names that user."
+        after_help = "Two types of data are protected. The data of a user from \
+            `mosaic user list` is removed only if you pass that user's key with --key. Records \
+            that list a user's additional signing keys are removed only if you pass --kind \
+            000000000001000e."
     )]
     Prune {
         /// The filters that select which Mosaic data to remove.
@@ -230,12 +232,12 @@ pub(super) enum MosaicCommand {
 /// if it matches every filter that is given.
 #[derive(Debug, Args)]
 pub(super) struct SelectorArgs {
-    /// Select the data that the user with this public key (mopub0…) wrote or uploaded; use
-    /// "anonymous" for files uploaded without a key
+    /// Select only the data of the user with this public key (mopub0…); "anonymous" selects the
+    /// files that were uploaded anonymously
     #[arg(long, value_name = "KEY")]
     pub(super) key: Option<String>,
     /// Select one type of data: "blob" (uploaded files), "author-only" (records that only their
-    /// author may read), or a record kind as 16 hexadecimal digits
+    /// author may read), or the number of a Mosaic record type (16 hexadecimal digits)
     #[arg(long, value_name = "KIND")]
     pub(super) kind: Option<String>,
     /// Select only the data that the server received at least this long ago, such as 30d
@@ -246,8 +248,7 @@ pub(super) struct SelectorArgs {
 /// The subcommands of `mosaic user`.
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
-    /// Add a Mosaic user, so that the server accepts the records that the user writes and those
-    /// addressed to the user
+    /// Add a Mosaic user; the server then accepts records from that user and to that user
     Add {
         /// Time after which the user loses access to the Mosaic server, such as 30d (default:
         /// never)
@@ -297,7 +298,8 @@ pub(super) struct ServerArgs {
     /// The options that select the development cluster to use if `--server` is not set.
     #[command(flatten)]
     pub(super) context: ContextArgs,
-    /// File with the secret key to authenticate with, required for records that only you may read
+    /// File with your secret key, to prove your identity to the server; needed to read your private
+    /// records
     #[arg(long, value_name = "FILE")]
     pub(super) as_key_file: Option<PathBuf>,
     /// Output format

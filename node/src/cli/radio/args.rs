@@ -8,10 +8,9 @@ use crate::cli::context::ContextArgs;
 
 /// Arguments of `radio`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "The radio's key is stored in the data directory of `heliograph dev`. With \
-    --url or --listen, it is stored in --data-dir (default: heliograph-data)."
-)]
+#[command(after_help = "The simulated radio keeps its private key in the data directory of \
+        `heliograph dev`. If you pass --url or --listen, the radio keeps the key in the \
+        directory given by --data-dir (default: heliograph-data).")]
 pub(crate) struct RadioArgs {
     /// Name of the simulated radio; radios with different names get different identities
     #[arg(long, value_name = "NAME", default_value = "Radio")]

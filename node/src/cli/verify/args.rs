@@ -19,10 +19,11 @@ pub(crate) struct VerifyArgs {
     /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
-    /// Directory that contains the storage keys, if the node sets `storage.key-dir`
+    /// Directory with the keys that encrypt the node's data; needed only if the node's
+    /// configuration sets `storage.key-dir`
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
-    /// Directory for a temporary copy of the state store (default: the system's temporary
+    /// Directory for a temporary copy of the node's database (default: the system's temporary
     /// directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
