@@ -15,24 +15,24 @@ image:
 # Secrets for pulling the image from a private registry, for example [{ name: registry }].
 imagePullSecrets: []
 
-# Number of nodes. Each node is a pod with its own volume. After the cluster is formed, a new node
-# needs a join token, and a node must be removed from the cluster before you scale down. See
-# docs/guides/kubernetes.md.
+# Number of nodes. Each node is a pod with its own volume. To add a node to a running cluster, you
+# also need a join token. Before you lower this number, run `heliograph cluster remove` for each
+# node that will go away. See docs/guides/kubernetes.md.
 nodes: 3
-# Ids of the nodes that you removed with `heliograph cluster remove`, for example [4, 5]. The chart
-# rejects a lower `nodes` value unless every pod that it would delete is listed here.
+# Ids of the nodes that you removed with `heliograph cluster remove`, for example [4, 5]. List a
+# node here before you lower `nodes` to delete its pod.
 removedNodes: []
-# Secret with join tokens for new nodes and for nodes that lost their disk. Each key is a node id.
-# The Secret does not have to exist until the first token is needed.
+# Secret with join tokens, which let a node with an empty disk join a running cluster. Each key is a
+# node id, and its value is that node's token. Create the Secret when you need the first token.
 joinSecretName: heliograph-join
 # Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5. To change it,
 # restore a backup into a new cluster.
 replicas: 3
 # Initial. Number of shards that the mailboxes are spread over. It cannot be changed later.
 shards: 16
-# Availability zones to spread replicas across. Nodes are assigned round-robin: with three zones,
-# node 4 is in the first zone. Each zone needs a storage class that creates volumes only in that
-# zone, for example { name: eu-west-1a, storageClass: disks-1a }. A node cannot change its zone.
+# Availability zones to spread replicas across. Example entry:
+# { name: eu-west-1a, storageClass: disks-1a }. The storage class must create volumes only in that
+# zone. The chart assigns nodes to the zones round-robin. A node cannot change its zone.
 zones: []
 
 # Required. The cluster id (32 hexadecimal digits) from the cluster.toml that `heliograph init-tls`
@@ -41,19 +41,20 @@ clusterId: ""
 
 # The certificates that nodes use for each other and for clients.
 tls:
-  # Secret with the files that `heliograph init-tls` created: cluster-ca.crt, client-ca.crt and, for
-  # each node N, node-N.crt, node-N.key, node-N-https.crt and node-N-https.key. See
-  # docs/guides/kubernetes.md.
+  # Secret with the certificates and keys from `heliograph init-tls`. It needs cluster-ca.crt,
+  # client-ca.crt and four files for each node N: node-N.crt, node-N.key, node-N-https.crt and
+  # node-N-https.key. See docs/guides/kubernetes.md.
   secretName: heliograph-tls
 
 # Settings for clients and their connections.
 client:
-  # Initial. Registration policy for new devices: open (if empty), signed, invite or closed. In an
-  # existing cluster, run `heliograph cluster set registration`.
+  # Initial. Which new devices may register: any (open, the default), those that prove their key
+  # (signed), invited ones (invite) or imported ones (closed). In an existing cluster, run
+  # `heliograph cluster set registration`.
   registration: ""
-  # Initial. Acknowledgement mode for WebSocket clients: pong (if empty), or explicit behind a proxy
-  # that responds to Pings itself. In an existing cluster, run
-  # `heliograph cluster set acknowledgement`.
+  # Initial. How WebSocket clients confirm a message. With pong (the default), a WebSocket Pong
+  # counts as confirmation. With explicit, the app must confirm. Use explicit if a proxy sends the
+  # Pongs. In an existing cluster, run `heliograph cluster set acknowledgement`.
   acknowledgement: ""
   # Public URL of the cluster, for example https://relay.example.org.
   publicUrl: ""
@@ -67,8 +68,8 @@ client:
   # Maximum number of concurrent client connections per node.
   maxConnections: 50000
 
-# Obtains and renews the client certificate from an ACME certificate authority (CA), such as Let's
-# Encrypt.
+# Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
+# Let's Encrypt.
 acme:
   # DNS names for the certificate, for example [relay.example.org]. Port 443 of each name must reach
   # the nodes with TLS passthrough. By setting a name, you accept the CA's terms of service.
@@ -97,13 +98,13 @@ operator:
 
 # Push notifications, which wake sleeping devices.
 push:
-  # Initial. Whether push notifications are sent: true (if null) or false. In an existing cluster,
-  # run `heliograph cluster set push`.
+  # Initial. Whether the cluster sends push notifications. The default, null, means true. In an
+  # existing cluster, run `heliograph cluster set push`.
   enabled: null
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
-  # Private networks in which push services are allowed, in addition to the Internet, for example
-  # [10.0.0.0/8].
+  # Private networks in which nodes may contact push services, for example [10.0.0.0/8]. Public
+  # addresses are always allowed.
   allowedPrivateNetworks: []
 
 # STUN and TURN servers that let calls traverse NAT.
@@ -114,7 +115,8 @@ calls:
   # Initial. TURN servers, such as [turn:turn.example.org:3478]. In an existing cluster, run
   # `heliograph cluster set turn-urls`.
   turnUrls: null
-  # Secret whose key `turn-secret` is shared with the TURN servers. Required with turnUrls.
+  # Secret with the TURN servers' shared secret, under the key `turn-secret`. Required if
+  # calls.turnUrls is set.
   turnSecretName: ""
 
 # The Meshtastic frontend, which lets web users send messages to radios. See
@@ -122,8 +124,8 @@ calls:
 mesh:
   # Enables the Meshtastic frontend and its Service.
   enabled: false
-  # The Service for MQTT connections from gateway radios. Connections from private addresses may
-  # use plaintext instead of TLS.
+  # The Service for MQTT connections from gateway radios. TLS is optional for radios with a private
+  # IP address.
   service:
     # Type of the Service.
     type: ClusterIP
@@ -133,26 +135,27 @@ mesh:
     annotations: {}
   # Name of the mesh's primary channel, as configured on the radios.
   channel: LongFast
-  # Secret whose key `channel-key` holds the channel key in Base64. Defaults to Meshtastic's public
-  # default key.
+  # Secret with the encryption key of the Meshtastic channel, in Base64, under `channel-key`. If
+  # empty, Meshtastic's default key is used.
   channelSecretName: ""
   # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
   trustedNetworks: []
-  # Private networks in which webhooks, push services and token issuers are allowed, in addition to
-  # the Internet.
+  # Private networks in which nodes may contact webhooks, push services and identity providers.
+  # Public addresses are always allowed.
   allowedPrivateNetworks: []
-  # Maximum hop limit of a web user's message, up to 7. Each hop uses airtime.
+  # Maximum number of times that radios may forward a web user's message.
   maxHops: 7
-  # Words that are not allowed in web user names, or in texts that a gateway sends under its own
-  # identity.
+  # Words that web users may not use in their names or in unencrypted messages.
   blockedWords: []
-  # Subscription plans and their limits. The first plan applies to accounts without one. Example:
-  # [{ name: free, messages: 0, answers: 5 }, { name: basic, messages: 50, price: "4.99" },
-  #  { name: plus, messages: 500, nodes: 5, price: "12" }, { name: pro, api: true, price: "50" }]
+  # Subscription plans for web users. The first plan is the default. Each plan can limit the monthly
+  # messages to radios (`messages`) and from radios (`answers`). Example:
+  # [{ name: free, messages: 5, answers: 5 }, { name: basic, messages: 50, price: "4.99" }]. For all
+  # fields, see docs/reference/configuration.md.
   plans: []
-  # External issuers of authentication tokens, such as OpenID Connect providers. Example:
-  # [{ issuer: https://id.example.org, audience: heliograph, jwksUrl: https://id.example.org/jwks }]
-  # For HS256 tokens, replace jwksUrl with secretName: a Secret with the key `secret`.
+  # Identity providers whose JSON Web Tokens web users can sign in with. Example entry:
+  # { issuer: https://id.example.org, audience: heliograph, jwksUrl: https://id.example.org/jwks }.
+  # For HS256 tokens, set secretName instead of jwksUrl. That Secret must hold the signing key under
+  # `secret`.
   issuers: []
   # Payments for plans.
   billing:
@@ -162,30 +165,34 @@ mesh:
     store: ""
     # Currency of the prices in mesh.plans.
     currency: USD
-    # Secret with the keys `api-key` and `webhook-secret`. Required with url.
+    # Secret with BTCPay's `api-key` and `webhook-secret`. Required if mesh.billing.url is set.
     secretName: ""
 
 # The Mosaic frontend, which stores and serves signed records. See docs/reference/mosaic.md.
 mosaic:
   # Enables the Mosaic frontend and its Service.
   enabled: false
-  # The Mosaic roles that the cluster provides.
+  # Which records to store: those that users publish (outbox), public records addressed to users
+  # (inbox), and private records addressed to users (encryption).
   roles: ["outbox", "inbox", "encryption"]
-  # The users that the cluster hosts: everyone, or allowlist for only the users added with
-  # `heliograph mosaic user add`.
+  # Who may use this Mosaic server. With allowlist, you add each user with
+  # `heliograph mosaic user add`. The values everybody and added are old names for everyone and
+  # allowlist.
   users: everyone
-  # Read policy for replies from non-users: public, moderated or private.
+  # Who may read the replies that outside authors send to this server's users: anyone (public),
+  # anyone after approval (moderated), or only the author and the recipient (private).
   inbox: public
   # Public Mosaic URLs of the cluster, for example [mosaic://relay.example.org:1320].
   urls: []
-  # Bootstrap nodes of the BitTorrent DHT, in which the cluster publishes its URLs. The DHT is not
-  # used if the list is empty.
+  # Hosts to contact first to join the BitTorrent distributed hash table (DHT). Mosaic clients find
+  # servers through the DHT. An empty list disables the DHT.
   dhtBootstrapNodes: []
-  # Disk usage, in percent, at which Mosaic begins to reject new data.
+  # A node begins to reject new Mosaic data when this percentage of its disk is full.
   diskShare: 60
-  # Quota for all anonymous blobs and author-only records.
+  # Total quota for anonymous data: files and private records from clients that have not
+  # authenticated as the author. See docs/reference/mosaic.md.
   anonymousSize: 1GiB
-  # Time after which anonymous blobs and author-only records expire.
+  # Time after which anonymous Mosaic data expires, such as files uploaded without authentication.
   anonymousRetention: 30days
   # The Service for Mosaic clients, over QUIC and TCP.
   service:
@@ -203,40 +210,40 @@ admin:
   secretName: ""
   # The Service for the admin API.
   service:
-    # Expose the admin API to other pods over HTTPS. If false, it listens on loopback without TLS,
-    # and you reach it with `kubectl exec` or `kubectl port-forward`.
+    # Exposes the admin API to other pods over HTTPS. If false, the API listens on loopback without
+    # TLS, and you reach it with `kubectl exec` or `kubectl port-forward`.
     enabled: false
     # Port of the Service.
     port: 7401
 
 # Scheduled backups of the running cluster. See docs/guides/backup.md.
 backup:
-  # Cron schedule, usually in UTC, for example "30 2 * * *". Backups are disabled if this is empty.
-  # Requires admin.service.enabled. If client.tlsSecretName is set, that Secret must contain
-  # `ca.crt`, and its certificate must be valid for the DNS names of the pods.
+  # Cron schedule of the backups, usually in UTC, for example "30 2 * * *". An empty value disables
+  # backups. Backups need admin.service.enabled to be true. If you set client.tlsSecretName, that
+  # Secret needs a `ca.crt` and a certificate that covers the pods' DNS names.
   schedule: ""
   # Object store location for the backups, for example s3://bucket/folder.
   destination: ""
   # Number of backups to keep. Older backups are deleted, and their keys are destroyed.
   keep: 14
-  # Secret with the object store's AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or
-  # AWS_ENDPOINT_URL.
+  # Secret with the object store's credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also
+  # add either AWS_REGION or AWS_ENDPOINT_URL.
   secretName: ""
-  # PersistentVolumeClaim that stores the encryption keys of the backups. Users who can read the
-  # object store must not have access to it.
+  # PersistentVolumeClaim that stores the encryption keys of the backups. Keep this volume private
+  # from anyone who can read the backups.
   keysClaimName: ""
 
 # Restores a backup into a new cluster during `helm install`. See docs/guides/kubernetes.md.
 restore:
-  # The backup to restore: s3://bucket/folder/time, or a directory on the volume in claimName. Clear
-  # this value as soon as all pods are ready.
+  # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
+  # Clear restore.from as soon as all pods are ready, or recreated pods cannot start.
   from: ""
-  # Secret with the key files of this backup.
+  # Secret with the encryption key files of the backup in restore.from.
   keysSecretName: ""
   # To restore from an object store: a Secret with the same keys as backup.secretName.
   secretName: ""
-  # To restore from a volume: a PersistentVolumeClaim that all pods can read at the same time, as
-  # user 10001.
+  # PersistentVolumeClaim that holds the backup, if you restore from a volume. All pods must be able
+  # to mount it at once, and user id 10001 must be able to read it.
   claimName: ""
 
 # Logging of the nodes.
@@ -282,12 +289,12 @@ gateway:
   name: ""
   # Namespace of the Gateway. Defaults to the release's namespace.
   namespace: ""
-  # With HTTPRoute, the Gateway terminates TLS and connects to the nodes over HTTPS. With TLSRoute,
-  # it passes TLS through, and clients see the nodes' certificate. All clients then have the
-  # Gateway's IP address and share its per-address limits. See docs/guides/kubernetes.md.
+  # Kind of route. With HTTPRoute, the Gateway terminates TLS and connects to the nodes over HTTPS.
+  # With TLSRoute, the nodes terminate TLS, and they see only the Gateway's IP address. All clients
+  # then share the rate limits of one address. See docs/guides/kubernetes.md.
   kind: HTTPRoute
-  # For HTTPRoute: a ConfigMap whose key `ca.crt` holds the client-ca.crt from `init-tls`. If this
-  # is empty, the nodes' certificate must be signed by a public CA.
+  # ConfigMap with which the Gateway verifies the nodes, for HTTPRoute only. Put the file
+  # client-ca.crt under its key `ca.crt`. Leave empty if a public CA signed the nodes' certificate.
   caConfigMapName: ""
 
 # A NetworkPolicy that restricts the peer, health and admin ports. Client ports stay open to all.
@@ -306,7 +313,8 @@ clusterDomain: cluster.local
 
 # The nodes' data volumes. They are kept when a pod is deleted or the release is uninstalled.
 persistence:
-  # Size of new volumes. To expand existing volumes, see docs/guides/kubernetes.md.
+  # Size of each node's volume. A change affects only new volumes. To expand a volume, see
+  # docs/guides/kubernetes.md.
   size: 50Gi
   # Storage class. Defaults to the Kubernetes cluster's default class. Local disks work best,
   # because Heliograph replicates the data itself.
@@ -320,15 +328,15 @@ resources:
   limits:
     memory: 4Gi
 
-# Time for which a terminating pod keeps serving normally, because Services and cloud load balancers
-# keep sending clients to it for a while. Set it to the time that your load balancer needs to remove
-# a host that fails its health checks.
+# Seconds for which a terminating pod keeps serving clients. Set this to the time that your load
+# balancer needs to stop sending traffic to the pod.
 shutdownDelaySeconds: 5
-# Maximum time for the graceful shutdown after the delay. Kubernetes kills the pod 10 seconds later.
+# Seconds that a node may take to shut down, after shutdownDelaySeconds has passed. Kubernetes kills
+# the pod 10 seconds after this timeout.
 shutdownTimeoutSeconds: 20
 
-# Whether running each pod on a different host is "required" or only "preferred". Pods are also
-# spread across zones if the hosts have a zone label.
+# With required, each pod must run on a different host. With preferred, pods may share a host. Pods
+# are also spread across zones if the hosts have a zone label.
 hostAntiAffinity: required
 # Labels that a host must have to run the pods.
 nodeSelector: {}
@@ -338,9 +346,9 @@ tolerations: []
 priorityClassName: ""
 # Additional annotations of the pods.
 podAnnotations: {}
-# Additional environment variables for the nodes. Use them to set any configuration key, including
-# keys without a chart value, for example { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }.
-# All `limits` keys are initial values.
+# Additional environment variables for the nodes. They can set any configuration key, for example
+# { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }. The `HELIOGRAPH_LIMITS__` variables take
+# effect only when the cluster is first created.
 extraEnv: []
 
 # The ServiceAccount that the pods run as.

@@ -17,8 +17,8 @@ This page is for operators who [run Heliograph on Kubernetes](../guides/kubernet
 every value of the Helm chart, with its type and its default.
 
 A value that is marked **Initial** takes effect only when the cluster is first created. If you
-change such a value later, the nodes report
-[configuration drift](../guides/configuration.md#configuration-drift).
+change such a value later, the cluster keeps the old value and raises the
+[`config-drift` alarm](../guides/configuration.md#configuration-drift).
 ";
 
 /// One key of `values.yaml`.

@@ -17,11 +17,13 @@ const INTRODUCTION: &str = "\
 UPDATE_EXPECT=1 cargo test -p heliograph-node --test commands telemetry::metrics -->
 
 This page is for operators who write their own dashboards or alerts. It lists every Prometheus
-metric that a node exports. [Monitor a cluster](../guides/monitoring.md) shows how to collect the
-metrics, and the [glossary](../glossary.md) explains terms such as blob, entity and shard.
+metric that a node exports. The guide [Monitor a cluster](../guides/monitoring.md) shows how to
+collect the metrics, and the [glossary](../glossary.md) explains terms such as blob, entity and
+shard.
 
-Each node serves `GET /metrics` on its `health.listen` port. The client port serves the same path to
-the networks in `metrics.allowed-cidrs`. No label contains a device id or a client's address.
+Each node serves `GET /metrics` at the address in the configuration key `health.listen`. Networks
+that you list in `metrics.allowed-cidrs` can also read `/metrics` on the client port. No label
+contains a device id or a client's address.
 ";
 /// The heading of each section of the page, and the name prefixes of the metrics in that section.
 const SECTIONS: [(&str, &[&str]); 8] = [
