@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct OperatorInfo {
-    /// The page heading and the name of the installed web app, shown instead of "Heliograph".
+    /// The name of your service. The web app uses it instead of "Heliograph" in its page heading
+    /// and as its app name.
     pub name: Option<String>,
     /// The operator's email address, or an `https://` URL of a contact page.
     pub contact: Option<String>,

@@ -14,14 +14,16 @@ use crate::frontends::Plan;
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MeshSection {
     /// The address on which the node accepts MQTT connections from Meshtastic gateway radios, such
-    /// as `0.0.0.0:8883`. If unset, Meshtastic is disabled. TLS uses the client certificate. Plain
-    /// text is accepted only from private addresses and `mesh.trusted-networks`.
+    /// as `0.0.0.0:8883`. If unset, Meshtastic is disabled. For TLS, the node presents the same
+    /// certificate as to HTTPS clients. Connections without TLS are accepted only from private
+    /// addresses and `mesh.trusted-networks`.
     pub(crate) listen: Option<SocketAddr>,
     /// The name of the primary Meshtastic channel that the radios use.
     #[default("LongFast")]
     pub(crate) channel: String,
     /// File that holds the encryption key of the Meshtastic channel, in Base64. Defaults to
-    /// Meshtastic's public default key. The node uses it only to read acknowledgements and names.
+    /// Meshtastic's public default key. The node uses the key only to decrypt the acknowledgments
+    /// and names that radios send.
     pub(crate) channel_key_file: Option<PathBuf>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
@@ -35,7 +37,7 @@ pub(crate) struct MeshSection {
     #[schemars(extend("x-renamed-from" = "mesh.hops-max"))]
     pub(crate) max_hops: u32,
     /// Words that are forbidden in the names of Meshtastic web users. They are also forbidden in
-    /// texts that a gateway radio transmits under its own identity.
+    /// unencrypted messages from web users to radios.
     #[schemars(extend("x-renamed-from" = "mesh.refused-words"))]
     pub(crate) blocked_words: Vec<String>,
     /// The subscription plans and their limits. Must be the same on every node.

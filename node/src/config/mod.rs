@@ -72,8 +72,8 @@ pub(crate) struct Config {
     /// Settings for the admin API.
     #[serde(default)]
     pub(crate) admin: AdminSection,
-    /// Information about the person or organization that runs the cluster, which the web app shows.
-    /// Must be the same on every node.
+    /// Information about the cluster's operator. The web app shows this information to users. Must
+    /// be the same on every node.
     #[serde(default)]
     pub(crate) operator: OperatorInfo,
     /// Settings for the HTTP endpoints that serve health checks and metrics.
@@ -87,7 +87,7 @@ pub(crate) struct Config {
     #[serde(default)]
     pub(crate) acme: AcmeSection,
     /// The STUN and TURN servers that help devices behind NAT to make audio and video calls. See
-    /// [Calls](../guides/push-and-calls.md#calls).
+    /// the [guide to calls](../guides/push-and-calls.md#calls).
     #[serde(default)]
     pub(crate) calls: CallsSection,
     /// Settings for push notifications, which wake sleeping devices.
@@ -99,8 +99,8 @@ pub(crate) struct Config {
     /// Settings for the [Mosaic frontend](./mosaic.md).
     #[serde(default)]
     pub(crate) mosaic: MosaicSection,
-    /// The limits for clients with which a new cluster starts. After the cluster is formed, it uses
-    /// its own stored settings. See [Limits](../guides/abuse.md).
+    /// The initial limits for clients. To change a limit in an existing cluster, run
+    /// `heliograph cluster set`. See the [guide to limits](../guides/abuse.md).
     #[serde(default)]
     pub(crate) limits: LimitsSection,
     /// Settings for on-disk storage.
@@ -158,7 +158,8 @@ impl Config {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct NodeSection {
-    /// The id of this node in the cluster. Never reuse the id for a node with another disk.
+    /// The id of this node in the cluster. Give each new node an id that the cluster has never
+    /// used.
     #[schemars(range(min = 1))]
     pub(crate) id: u16,
     /// The data directory. Only one process can use it at a time.
@@ -182,16 +183,15 @@ pub(crate) struct ClusterSection {
     /// The cluster id, from the `cluster.toml` that `heliograph init-tls` created.
     #[schemars(extend("x-allowed" = "32 hexadecimal digits, copied from cluster.toml"))]
     pub(crate) id: String,
-    /// All nodes with which the cluster is first formed. A node that joins later contacts these
-    /// nodes to find the cluster.
+    /// The initial nodes of the cluster. A node that joins later contacts these nodes to find the
+    /// cluster.
     pub(crate) members: Vec<MemberSection>,
     /// Number of shards. Cannot be changed after the cluster is formed.
     #[serde(default = "default_shards")]
     #[schemars(range(min = 1, max = 256))]
     pub(crate) shards: u16,
-    /// Number of replicas of each shard. An even number would tolerate no more failures than the
-    /// next lower odd number. Use 1 only for evaluation, because no data survives the loss of that
-    /// disk.
+    /// Number of replicas of each shard. Use an odd number: 4 replicas tolerate only one failure,
+    /// the same as 3. Use 1 only for evaluation, because one failed disk then loses data.
     #[serde(default = "default_replicas")]
     #[schemars(extend("enum" = [1, 3, 5]))]
     pub(crate) replicas: u8,
@@ -200,8 +200,8 @@ pub(crate) struct ClusterSection {
     #[serde(default = "default_replace_after", with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "10s"))]
     pub(crate) replace_after: Duration,
-    /// Keys that are not reported as configuration drift. List the keys that are only meant to set
-    /// the value for a new cluster.
+    /// Configuration keys whose values may differ from the cluster's current settings without
+    /// raising the `config-drift` alarm.
     #[serde(default)]
     pub(crate) ignore_drift: Vec<String>,
 }
@@ -228,7 +228,8 @@ pub(crate) struct MemberSection {
     /// The id of this initial cluster member.
     #[schemars(range(min = 1))]
     pub(crate) id: u16,
-    /// The peer address as `host:port`. QUIC uses it over UDP, and crash detection over TCP.
+    /// The address at which other nodes reach this node, as `host:port`. The port is used for both
+    /// UDP (QUIC) and TCP (crash detection).
     #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400"))]
     pub(crate) address: String,
     /// The node's failure domain, such as a room or availability zone. Replicas are spread across
@@ -248,8 +249,8 @@ pub(crate) struct PeerSection {
     pub(crate) certificate_file: PathBuf,
     /// PEM file with the node's private key. Should be readable only by its owner.
     pub(crate) private_key_file: PathBuf,
-    /// PEM file with the CA that signs node certificates. It contains several CAs while one
-    /// replaces another.
+    /// PEM file with the CA that signs node certificates. While you replace the CA, the file must
+    /// contain both the old and the new CA.
     pub(crate) ca_file: PathBuf,
 }
 
@@ -272,17 +273,17 @@ pub(crate) struct ClientSection {
     pub(crate) certificate_file: Option<PathBuf>,
     /// PEM file with the server's private key. Required for TLS, unless `acme.names` is set.
     pub(crate) private_key_file: Option<PathBuf>,
-    /// Templates for the texts that a registering client may sign without first requesting a
-    /// challenge. They can contain `{device_id}`, `{public_key}` and `{timestamp}`. Such a
-    /// signature does not name this cluster, so an attacker who sees it can replay it to another
-    /// one.
+    /// Fixed texts that a client may sign to register, instead of signing a challenge from the
+    /// server. The texts can contain `{device_id}`, `{public_key}` and `{timestamp}`. This is less
+    /// secure: an attacker who sees the signature can reuse it on another cluster.
     pub(crate) registration_signature_texts: Vec<String>,
     /// The public URL of the cluster, such as `https://relay.example.org`, shared by all nodes. If
-    /// unset, the node uses the URL that the client requested. See [Proxies](../guides/proxies.md).
+    /// unset, the node uses the URL that the client requested. See the
+    /// [guide to proxies](../guides/proxies.md).
     pub(crate) public_url: Option<String>,
     /// The WebSocket URL at which clients reach this node directly, such as
-    /// `wss://relay-1.example.org/ws`. If each node has one, a node that shuts down redirects its
-    /// clients to the others.
+    /// `wss://relay-1.example.org/ws`. Set it on every node, so that a node can redirect its
+    /// clients to other nodes when it shuts down.
     pub(crate) websocket_url: Option<String>,
     /// The IP networks of trusted reverse proxies. The node accepts the `Forwarded` and
     /// `X-Forwarded-*` headers only from these networks.
@@ -300,14 +301,14 @@ pub(crate) struct ClientSection {
     #[schemars(extend("x-minimum" = Size(MIN_MEMORY_BYTES as u64), "x-maximum" = "1024GiB"))]
     #[schemars(extend("x-renamed-from" = "client.memory-max"))]
     pub(crate) max_memory: Option<Size>,
-    /// Maximum percentage of the worker threads that Mosaic and Meshtastic may each use. 100 means
-    /// no limit.
+    /// Maximum percentage of the node's worker threads that Mosaic requests may use. Meshtastic has
+    /// a separate limit of the same size. 100 means no limit.
     #[default(ListenerLimits::default().frontend_cpu_percent)]
     #[schemars(range(min = 1, max = 100))]
     pub(crate) frontend_cpu_share: u8,
-    /// Maximum idle time between two HTTP requests on one connection. Keep it above the idle
-    /// timeout of your load balancer, or a request can arrive just as the node closes the
-    /// connection.
+    /// Maximum idle time between two HTTP requests on one connection. Set it higher than the idle
+    /// timeout of your load balancer. Otherwise, the load balancer may send a request on a
+    /// connection that the node is closing.
     // The server never uses less than the 15 s that it allows for a request head.
     #[default(ListenerLimits::default().keep_alive_timeout)]
     #[serde(with = "humantime_serde")]
@@ -338,8 +339,9 @@ pub(crate) struct AdminSection {
     /// File with the admin token: one line of at least 32 characters. The admin API is disabled if
     /// unset.
     pub(crate) token_file: Option<PathBuf>,
-    /// Whether the admin API uses plain HTTP even if `admin.listen` is not a loopback address. Set
-    /// it only in a container whose admin port is published on the host's loopback address.
+    /// Whether the admin API uses plain HTTP even if `admin.listen` is not a loopback address.
+    /// Enable it only in a container, and publish the container's admin port only on the host's
+    /// loopback address.
     pub(crate) allow_plaintext: bool,
 }
 
@@ -374,7 +376,8 @@ pub(crate) struct AcmeSection {
     pub(crate) directory: String,
     /// The contact email address given to the certificate authority.
     pub(crate) contact: Option<String>,
-    /// PEM file with the CA of the ACME server's own certificate, if it is not publicly trusted.
+    /// PEM file with the CA certificate that verifies HTTPS connections to the ACME server. Needed
+    /// only if that server uses a private CA.
     pub(crate) ca_file: Option<PathBuf>,
     /// The listen address for ACME HTTP-01 challenges. All other requests to this address are
     /// redirected to HTTPS.
@@ -393,8 +396,8 @@ pub(crate) struct CallsSection {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PushSection {
-    /// The operator's email address, which the node gives to push notification services as a
-    /// contact. Defaults to `client.public-url`.
+    /// The email address at which push notification services can contact the operator. If unset,
+    /// the node gives them the URL in `client.public-url` instead.
     pub(crate) contact: Option<String>,
     /// The private IP networks in which the node may contact push notification services. Services
     /// on the public Internet are always allowed.
@@ -415,8 +418,9 @@ pub(crate) struct HealthSection {
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MetricsSection {
-    /// The IP networks that may read `/metrics` on the client port. Behind a proxy, a request is
-    /// allowed only if the proxy is in `client.trusted-proxies` and reports such an address.
+    /// The IP networks that may read `/metrics` on the client port. For a request through a proxy,
+    /// the proxy must be in `client.trusted-proxies`, and the client's address must be in one of
+    /// these networks.
     #[default(Subnet::private())]
     #[schemars(extend("x-renamed-from" = "health.watchers"))]
     pub(crate) allowed_cidrs: Vec<Subnet>,
@@ -446,8 +450,8 @@ pub(crate) struct ShutdownSection {
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "10m"))]
     #[schemars(extend("x-renamed-from" = "shutdown.deadline"))]
     pub(crate) timeout: Duration,
-    /// Time to keep serving normally after a shutdown signal. Load balancers that do not check
-    /// `/readyz` keep sending clients for a while.
+    /// Time for which the node keeps serving clients after a shutdown signal. This delay gives a
+    /// load balancer time to stop sending new clients to the node.
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "0s", "x-maximum" = "10m"))]
     #[schemars(extend("x-renamed-from" = "shutdown.notice"))]

@@ -17,17 +17,18 @@ pub(crate) struct MosaicSection {
     /// The listen address for QUIC (UDP) and TCP, such as `0.0.0.0:1320`. Mosaic is disabled if
     /// unset.
     pub(crate) listen: Option<SocketAddr>,
-    /// The services that the server provides. `outbox` stores what its users publish, `inbox`
-    /// stores public records for them, and `encryption` stores private records for them. Must be
-    /// the same on every node.
+    /// The services that the server provides. `outbox` stores the records that the server's users
+    /// publish. `inbox` stores public records that are sent to these users, and `encryption` stores
+    /// private records that are sent to them. Must be the same on every node.
     #[default(ServerRole::ALL.into())]
     pub(crate) roles: BTreeSet<ServerRole>,
     /// Whether the server stores records for all users, or only for those added with `heliograph
     /// mosaic user add`. Must be the same on every node.
     #[schemars(extend("x-renamed-values" = { "added": "allowlist", "everybody": "everyone" }))]
     pub(crate) users: UserPolicy,
-    /// Controls who may read the replies that outside authors send to this server's users: anyone,
-    /// anyone after an operator approves, or only the recipients. Must be the same on every node.
+    /// Read access to replies that this server's users receive from other authors. With `public`,
+    /// anyone can read a reply. With `moderated`, an operator must approve the reply first. With
+    /// `private`, only its author and recipients can read it. Must be the same on every node.
     pub(crate) inbox: InboxPolicy,
     /// The public URLs at which Mosaic clients reach the cluster, in order of preference. The
     /// scheme is `mosaic`, `mosaictcp` or `mosaicwss`. Must be the same on every node.
@@ -39,17 +40,19 @@ pub(crate) struct MosaicSection {
     /// (DHT), such as `router.bittorrent.com:6881`. If the list is empty, the DHT is not used.
     #[schemars(extend("x-renamed-from" = "mosaic.dht"))]
     pub(crate) dht_bootstrap_nodes: Vec<String>,
-    /// The server rejects new data and raises an alarm when this percentage of the disk is full.
+    /// Disk usage, in percent, at which the node starts to reject new Mosaic data and raises an
+    /// alarm.
     #[default(StorageLimits::default().disk_percent)]
     #[schemars(range(max = 100))]
     pub(crate) disk_share: u8,
-    /// Quota for all anonymous blobs and author-only records in the cluster. Must be the same on
-    /// every node.
+    /// Maximum total size of the anonymous data in the cluster, such as files that clients uploaded
+    /// without authenticating. Must be the same on every node.
     #[default(Size(StorageLimits::default().anonymous_bytes))]
     #[schemars(extend("x-minimum" = "0B"))]
     pub(crate) anonymous_size: Size,
-    /// Time after which anonymous data expires. A change applies to data that is submitted
-    /// afterward. Must be the same on every node.
+    /// Time after which the server deletes anonymous data, such as a file that a client uploaded
+    /// without authenticating. A new value applies only to later uploads. Must be the same on every
+    /// node.
     // The maximum is short enough that timers cannot overflow.
     #[default(StorageLimits::default().anonymous_retention)]
     #[serde(with = "humantime_serde")]

@@ -26,11 +26,11 @@ A relative path starts at the directory of the file. Secrets are always read fro
 An environment variable overrides the file. Its name is `HELIOGRAPH_` followed by the key in upper
 case, with `__` for each dot and `_` for each dash. Write a list as `[a, b]`.
 
-A key that is marked as a **cluster setting** only sets the value with which a new cluster starts.
-Change it later with `heliograph cluster set`, or with `POST /admin/v1/settings`. The
-admin API takes only raw values: `true` or `false`, numbers in the stated unit, and JSON arrays. A
-node reports [configuration drift](../guides/configuration.md#configuration-drift) if its file
-disagrees with the cluster.
+Some keys are marked as a **cluster setting**. The file sets only their initial value. To change
+such a setting in an existing cluster, use `heliograph cluster set` or `POST /admin/v1/settings`.
+The admin API takes JSON booleans, arrays and numbers without a unit suffix. If a node's file
+differs from the cluster's current value, the node reports
+[configuration drift](../guides/configuration.md#configuration-drift).
 
 `heliograph config schema` prints the [JSON Schema](configuration.schema.json) of the file, which
 editors can use for completion. To validate a file completely, run

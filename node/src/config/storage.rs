@@ -20,7 +20,7 @@ pub(crate) struct StorageSection {
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1GiB"))]
     pub(crate) log_segment_size: Size,
     /// Size of the page cache of sled, the embedded database that holds the node's applied Raft
-    /// state. The resident memory is a multiple of this size.
+    /// state. The cache uses several times this amount of memory.
     // The default can be small, because the node keeps frequently used rows outside sled.
     #[default(Size::mib(8))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
@@ -37,10 +37,10 @@ pub(crate) struct StorageSection {
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "1day"))]
     pub(crate) snapshot_age: Duration,
-    /// Total size of the Raft log entries that all shards together may write before new snapshots
-    /// are taken. The limit is at least twice the size of the snapshots. Up to the same amount of
-    /// older log is kept for followers that are slightly behind, so the log takes about twice this
-    /// size on disk. A shard also takes a snapshot after 200,000 entries.
+    /// Amount by which the node's Raft log may grow before the node takes new snapshots. If twice
+    /// the total size of the snapshots is larger, the node uses that amount instead. The node also
+    /// keeps older entries for slow followers, so the log needs about twice this size on disk.
+    /// Regardless of size, each shard takes a snapshot after 200,000 entries.
     #[default(Size(CheckpointConfig::default().snapshot_log_bytes))]
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) snapshot_log_size: Size,
@@ -65,14 +65,14 @@ pub(crate) struct StorageSection {
     #[schemars(extend("x-minimum" = "1MiB", "x-maximum" = "1024GiB"))]
     pub(crate) scrub_rate: Size,
     /// Interval at which the node replaces the key that encrypts its data on disk, and destroys the
-    /// old key. Deleted messages can be recovered from the disk until then. Each rotation encrypts
-    /// the pending messages again.
+    /// old key. A deleted message can be recovered from the disk until the next rotation. Each
+    /// rotation encrypts all pending messages with the new key.
     #[default(Duration::from_secs(24 * 60 * 60))]
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "1s", "x-maximum" = "90days"))]
     #[schemars(extend("x-renamed-from" = "storage.key-epoch"))]
     pub(crate) key_rotation_interval: Duration,
-    /// Directory of the storage keys, for example on a separate device. Nodes must not share it.
-    /// Defaults to a subdirectory of the data directory.
+    /// Directory for the keys that encrypt the node's data on disk. It may be on a separate disk.
+    /// Each node needs its own directory. Defaults to a subdirectory of the data directory.
     pub(crate) key_dir: Option<PathBuf>,
 }

@@ -18,12 +18,12 @@ pub struct Plan {
     /// Maximum messages from radios per month. Unlimited if not set.
     #[serde(default)]
     pub answers: Option<u32>,
-    /// Maximum size of the account's allowlist of radios. If not set, the account can send to any
-    /// radio.
+    /// Maximum number of radios that an account on this plan can choose as recipients. If not set,
+    /// the account can send to any radio.
     #[serde(default)]
     pub nodes: Option<u32>,
-    /// Maximum number of other accounts that can share the plan, for organizations. Each member
-    /// gets the full quota.
+    /// Maximum number of member accounts that a subscriber, such as an organization, can add to its
+    /// plan. Each member gets the plan's full quota.
     #[serde(default)]
     pub members: Option<u32>,
     /// Whether the plan includes bulk sending and webhooks.

@@ -114,8 +114,8 @@ macro_rules! settings {
 settings! {
     /// Maximum size of a message's content
     ///
-    /// Recipients get WebSocket frames of 1.4 times this size. The default fits in 1 MiB, which is
-    /// the largest frame that many clients accept.
+    /// The WebSocket frame that delivers a message is about 1.4 times as large as the content. Many
+    /// clients accept frames only up to 1 MiB, and the default limit keeps frames below that size.
     MessageBytes(u64) {
         key: "limits.message-size",
         default: MESSAGE_SIZE = 720 * KIB,
@@ -156,8 +156,8 @@ settings! {
     }
     /// Registration policy for new devices
     ///
-    /// With `open`, any client may register, and an id belongs to the first key that claims it.
-    /// `signed` requires proof that the client owns that key. `invite` requires an invitation from
+    /// With `open`, any client may register an unused device id with its public key. With `signed`,
+    /// the client must also prove that it has the private key. `invite` requires an invitation from
     /// `heliograph devices invite`. With `closed`, only an operator can add devices, with
     /// `heliograph devices import`.
     Registration(RegistrationPolicy) {
@@ -203,7 +203,8 @@ settings! {
     }
     /// Sustained rate limit for new devices per IP address, per hour
     ///
-    /// An IPv6 /48 network counts as one address. Invited devices are not counted.
+    /// This limit treats all addresses in an IPv6 /48 network as one address. It does not apply to
+    /// devices that register with an invitation.
     RegistrationsPerHour(u32) {
         key: "limits.registrations-per-hour",
         // The default is enough for a family or a small office.
@@ -218,8 +219,8 @@ settings! {
     }
     /// Maximum connections and unfinished requests per IP address and node
     ///
-    /// Behind a trusted proxy, the limit applies to the client address that the proxy reports. If
-    /// the proxy reports none, all its clients count as one address.
+    /// For connections through a trusted proxy, the node counts by the client address that the
+    /// proxy reports. If the proxy reports no address, all its clients share one connection limit.
     #[serde(rename = "connections-by-address")]
     ConnectionsPerAddress(u32) {
         key: "limits.connections-per-address",
@@ -248,7 +249,7 @@ settings! {
         default: SENDER_SHARE = 25,
         allowed: Allowed::range(Percent, 1, 100),
     }
-    /// Percentage of a mailbox's capacity that all senders under a day old may fill together
+    /// Percentage of a mailbox that all senders registered in the last 24 hours may fill together
     #[serde(rename = "newcomers-share")]
     NewDeviceShare(u8) {
         key: "limits.new-device-share",
@@ -272,8 +273,8 @@ settings! {
     }
     /// Maximum number of pending messages from one sender, across all mailboxes
     ///
-    /// A sender can exceed this quota and `sender-size` by one second of traffic. Quotas below the
-    /// minimum cannot be enforced, because shards tell each other only about heavy senders.
+    /// The shards exchange their usage counts only once per second. A sender can therefore exceed
+    /// this quota, or `sender-size`, by what it sends in one second.
     SenderMessages(u32) {
         key: "limits.sender-messages",
         default: SENDER_MESSAGES = 5_000,
@@ -292,10 +293,11 @@ settings! {
         default: SENDER_FILES_SIZE = 4 * GIB,
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
     }
-    /// Percentage of disk space that all devices under a day old may fill together
+    /// Percentage of disk space that all devices registered in the last 24 hours may fill together
     ///
-    /// Half of this share is reserved for messages of at most 4 KiB. When the disks are 80% full,
-    /// new devices cannot store anything. The value 100 turns off both rules.
+    /// Half of the disk space for newly registered devices is reserved for messages of at most
+    /// 4 KiB. These devices cannot store anything once the disks are 80% full. Setting the
+    /// percentage to 100 turns off both restrictions.
     #[serde(rename = "newcomers-room")]
     NewDeviceDiskShare(u8) {
         key: "limits.new-device-disk-share",
@@ -303,7 +305,7 @@ settings! {
         allowed: Allowed::range(Percent, 1, 100),
         deprecated_name: "newcomers-room",
     }
-    /// Networks in which many users share an IP address, which gets 100 times the usual limits
+    /// Networks in which each IP address may have 100 times the usual connections and registrations
     SharedNetworks(Vec<Subnet>) {
         key: "limits.shared-networks",
         // This list and the next are limited in length, because every request searches them.
@@ -325,8 +327,9 @@ settings! {
     }
     /// How WebSocket clients acknowledge messages
     ///
-    /// With `pong`, the reply to a WebSocket Ping confirms a message. Use `explicit` behind a proxy
-    /// that responds to Pings itself.
+    /// With `pong`, a client's reply to a WebSocket Ping acknowledges the messages before that
+    /// Ping. With `explicit`, the client must acknowledge each message. Use `explicit` if a proxy
+    /// replies to Pings itself.
     Acknowledgement(AckPolicy) {
         key: "client.acknowledgement",
         default: ACKNOWLEDGEMENT = AckPolicy::Pong,
@@ -346,7 +349,7 @@ settings! {
         default: TURN_URLS = Vec::new(),
         allowed: Allowed::Urls("turn"),
     }
-    /// Time for which REST still returns a message that only an automatic WebSocket Pong confirmed
+    /// Time for which the server keeps a message that was acknowledged only by a WebSocket Pong
     PongRetentionMs(u64) {
         key: "limits.pong-retention",
         // Most users open the app again within a day.
