@@ -13,10 +13,15 @@
 //! [`File::sync_all`]: std::fs::File::sync_all
 //! [`File::sync_data`]: std::fs::File::sync_data
 
-#[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux.rs")]
-#[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "portable.rs")]
-mod system;
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+mod linux;
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+mod portable;
 
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+use linux as system;
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+use portable as system;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use system::{
     evict_from_cache, limit_unacknowledged_data, lower_thread_priority, memory_limit, preallocate,
