@@ -9,7 +9,10 @@ use heliograph_mesh_wire::{
     Channel, Data, Envelope, MalformedPacket, NodeNum, PacketBuilder, SecretKey, User,
 };
 use rmqtt_codec::v3::Packet;
-use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+use rustix::{
+    fs::{Mode, OFlags},
+    pty::{grantpt, ptsname, unlockpt},
+};
 use tokio::{
     net::{TcpListener, TcpStream},
     time::timeout,
@@ -106,10 +109,12 @@ async fn tcp_radio_exchanges_messages_with_web_user() {
 
 /// Opens a pseudo-terminal. Returns the radio's end and the device path for the bridge.
 fn open_pty() -> (SerialPort, PathBuf) {
-    let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
+    // `openpt` cannot set close-on-exec on macOS.
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let master = rustix::fs::open("/dev/ptmx", flags, Mode::empty()).unwrap();
     grantpt(&master).unwrap();
     unlockpt(&master).unwrap();
-    rustix::fs::fcntl_setfl(&master, rustix::fs::OFlags::NONBLOCK).unwrap();
+    rustix::fs::fcntl_setfl(&master, OFlags::NONBLOCK).unwrap();
     let port = ptsname(&master, Vec::new()).unwrap().into_string().unwrap();
     (from_file(File::from(master)).unwrap(), port.into())
 }
