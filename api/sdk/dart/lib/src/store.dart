@@ -48,8 +48,9 @@ final class DirectoryStore implements Store {
       // `dart:io` cannot set a file's mode, so the file starts out in a private directory.
       final staging = directory.createTempSync('.new');
       try {
+        _makePrivate(staging, '700');
         final staged = File('${staging.path}/value')..writeAsStringSync(value, flush: true);
-        _makePrivate(staged);
+        _makePrivate(staged, '600');
         staged.renameSync(file.path);
       } finally {
         staging.deleteSync(recursive: true);
@@ -70,11 +71,11 @@ final class DirectoryStore implements Store {
   }
 
   /// Other platforms protect an app's files with a sandbox or with inherited access rules.
-  static void _makePrivate(File file) {
+  static void _makePrivate(FileSystemEntity file, String mode) {
     if (!Platform.isLinux && !Platform.isMacOS) return;
     const groupAndOthers = 0x3f;
     if (file.statSync().mode & groupAndOthers == 0) return;
-    if (Process.runSync('chmod', ['600', file.absolute.path]).exitCode != 0) {
+    if (Process.runSync('chmod', [mode, file.absolute.path]).exitCode != 0) {
       throw FileSystemException('Cannot restrict the file to its owner', file.path);
     }
   }
