@@ -43,6 +43,10 @@ export class Client {
     static async connect(urls, deviceId, store, options = {}) {
         const nodes = parseUrls(urls);
         checkId("device id", deviceId);
+        if (typeof store?.loadOrCreateSecret !== "function") {
+            const message = 'The third argument must be a key store, such as new FileStore("a.key").';
+            throw new HeliographError("invalid_argument", message);
+        }
         const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
         const identity = await deriveIdentity(deviceId, secret);
         const relay = new Relay(nodes, identity, store, options);

@@ -25,7 +25,13 @@ export class FileStore {
         this.#directory = dirname(this.#keyFile);
     }
     async loadOrCreateSecret(newSecret) {
-        if ((await readIfExists(this.#keyFile)) === undefined) {
+        const saved = await readIfExists(this.#keyFile).catch((error) => {
+            if (!hasCode(error, "EISDIR"))
+                throw error;
+            const message = `${this.#keyFile} is a directory. Pass the path of the key file instead.`;
+            throw new HeliographError("invalid_argument", message);
+        });
+        if (saved === undefined) {
             await mkdir(this.#directory, { recursive: true, mode: 0o700 });
             await createFile(this.#keyFile, `${Buffer.from(newSecret).toString("hex")}\n`, PRIVATE_MODE);
         }
