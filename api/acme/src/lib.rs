@@ -283,7 +283,11 @@ impl Inner {
                 sleep(wait.clamp(RETRY_INTERVAL, MAX_SLEEP)).await;
                 continue;
             }
-            tracing::info!(?names, "ordering ACME certificate");
+            tracing::info!(
+                ?names,
+                directory = self.config.directory_url,
+                "ordering ACME certificate"
+            );
             // Only the node that holds the renewal lease may order a certificate. Stop the order
             // before that lease expires, so that two nodes never order at the same time.
             let result = order_certificate(&self.config, names, &self.https, entities);

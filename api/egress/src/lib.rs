@@ -158,7 +158,7 @@ impl EgressClient {
         let exchange = tokio::time::timeout(limits.timeout, async {
             let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
             let response = self.client.request(request).await;
-            let response = response.map_err(|error| RequestError::Transport(error.to_string()))?;
+            let response = response.map_err(|error| RequestError::Transport(root_cause(&error)))?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, limits.max_body_bytes).collect().await;
             let body = body.map_err(|error| RequestError::Transport(error.to_string()))?;
@@ -166,6 +166,15 @@ impl EgressClient {
         });
         exchange.await.unwrap_or(Err(RequestError::Timeout))
     }
+}
+
+/// Describes the innermost cause of an error, such as `Connection refused`. Omits the details after
+/// a colon, because they can contain the host name of a user's endpoint.
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string().split(':').next().unwrap_or_default().to_owned()
 }
 
 /// Adds TLS for `https` URLs to a TCP connector. Servers are verified with `roots`.
@@ -204,6 +213,15 @@ mod tests {
     use tokio::{net::TcpListener, task::JoinSet, time::timeout};
 
     use super::*;
+
+    #[tokio::test]
+    async fn failed_connection_reports_its_cause() {
+        let request = Request::get("http://127.0.0.1:1/").body(Full::default()).unwrap();
+        let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
+        let client = EgressClient::new(EgressPolicy::new(|_| true));
+        let error = client.send(request, limits).await.unwrap_err();
+        assert!(error.to_string().contains("Connection refused"), "{error}");
+    }
 
     #[tokio::test]
     async fn hanging_untrusted_requests_are_capped_and_spare_trusted_permits() {
