@@ -82,6 +82,7 @@ fn commands_find_only_the_users_running_dev_cluster() {
         (_, stdout, _) if stdout.contains(&second_node.url) => Ok(()),
         other => Err(other),
     });
+    user.assert_refuses("send bob hello --data-dir one", "is not running in one");
 }
 
 #[test]
@@ -133,6 +134,10 @@ fn saved_context_provides_options_only_for_its_own_cluster() {
     user.assert_refuses(&format!("devices list --url {}", local.admin_url), "pass --token-file");
     let mixed = format!("HELIOGRAPH_ADMIN_URL={} devices list --context work", local.admin_url);
     user.assert_refuses(&mixed, "is not a URL of context \"work\"");
+    // Credentials from other clusters are not sent to the current context.
+    user.assert_refuses("devices list --token-file data/admin-token", "add --context work");
+    user.assert_refuses("receive --device erin --key-file erin.key", "add --context work");
+    user.assert_prints("receive --device erin --key-file erin.key --context work", "");
     user.assert_refuses("radio", "context \"work\" has no settings for this command");
     user.assert_refuses("receive --context wrok", "context \"wrok\" does not exist");
 

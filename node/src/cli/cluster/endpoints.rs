@@ -89,6 +89,16 @@ fn find_single_server(args: &AdminArgs) -> anyhow::Result<Option<ServerDir>> {
 /// the node on this machine.
 fn find_context(args: &AdminArgs, has_local_node: bool) -> anyhow::Result<Option<ClusterContext>> {
     let selected = args.context.selected()?;
+    // The token may belong to another cluster. Without a context, it is for the local node.
+    if let Some(ClusterContext { name, .. }) = &selected
+        && args.token_file.is_some()
+        && !args.context.is_explicit()
+    {
+        bail!(
+            "--token-file does not say which cluster to use: add --context {name}, or add --url \
+             {DEFAULT_ADMIN_URL} for the node on this machine"
+        );
+    }
     if selected.is_some() || args.token_file.is_some() {
         return Ok(selected);
     }

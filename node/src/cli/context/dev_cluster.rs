@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use etcetera::BaseStrategy as _;
 use serde::Deserialize;
 
@@ -23,6 +23,8 @@ use crate::fs_util;
 pub(crate) const DEFAULT_DATA_DIR: &str = "heliograph-data";
 /// The file in the data directory that describes the running nodes to other commands.
 pub(crate) const MANIFEST_FILE: &str = "cluster.json";
+/// The file in the data directory that is locked while `heliograph dev` is running.
+pub(crate) const LOCK_FILE: &str = "dev.lock";
 
 /// A running `heliograph dev` cluster, as described by its `cluster.json`.
 #[derive(Deserialize)]
@@ -56,14 +58,16 @@ impl DevCluster {
     pub(crate) fn open(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(MANIFEST_FILE);
         let context = || format!("cannot read {}", path.display());
-        let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!(
-                "`heliograph dev` is not running in {}: start it in another terminal, and wait \
-                 until it is ready",
-                dir.display()
-            ),
-            result => result.with_context(context)?,
-        };
+        // A killed cluster leaves its manifest behind, and another cluster may now use its ports.
+        let is_running =
+            path.try_exists().with_context(context)? && is_locked(&dir.join(LOCK_FILE));
+        ensure!(
+            is_running,
+            "`heliograph dev` is not running in {}: start it in another terminal, and wait until \
+             it is ready",
+            dir.display()
+        );
+        let bytes = fs::read(&path).with_context(context)?;
         let cluster: Self = serde_json::from_slice(&bytes).with_context(context)?;
         Ok(Self { dir: dir.to_owned(), ..cluster })
     }
@@ -129,14 +133,17 @@ impl Drop for DevRegistration {
 pub(super) fn running_dirs() -> Vec<PathBuf> {
     let entries = registry_dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten();
     let read_if_locked = |entry: io::Result<fs::DirEntry>| {
-        let path = entry.ok()?.path();
-        let lock = File::open(&path).ok()?.try_lock_shared();
-        let content = fs::read(path).ok()?;
-        matches!(lock, Err(TryLockError::WouldBlock)).then(|| OsString::from_vec(content).into())
+        let path = Some(entry.ok()?.path()).filter(|path| is_locked(path))?;
+        Some(OsString::from_vec(fs::read(path).ok()?).into())
     };
     let mut dirs: Vec<PathBuf> = entries.filter_map(read_if_locked).collect();
     dirs.sort();
     dirs
+}
+
+fn is_locked(path: &Path) -> bool {
+    File::open(path)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 fn registry_dir() -> Option<PathBuf> {

@@ -12,6 +12,6 @@ mod store;
 
 pub(crate) use self::{
     command::ContextCommand,
-    dev_cluster::{DEFAULT_DATA_DIR, DevCluster, DevRegistration, MANIFEST_FILE},
+    dev_cluster::{DEFAULT_DATA_DIR, DevCluster, DevRegistration, LOCK_FILE, MANIFEST_FILE},
     select::{ClusterContext, ContextArgs, EXAMPLE_DEVICES},
 };

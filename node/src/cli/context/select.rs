@@ -48,6 +48,11 @@ impl ContextArgs {
         name.as_deref().map(ClusterContext::load).transpose()
     }
 
+    /// Returns `true` if an option selects the context, and not `context use` or a default.
+    pub(crate) fn is_explicit(&self) -> bool {
+        self.context.is_some() || self.data_dir.is_some()
+    }
+
     /// Returns the selected context, or else the running development cluster.
     pub(crate) fn find(&self) -> anyhow::Result<Option<ClusterContext>> {
         match self.selected()? {
@@ -75,7 +80,7 @@ impl ContextArgs {
             };
             urls.iter().find(|url| !is_known(url))
         };
-        if self.context.is_none() && self.data_dir.is_none() {
+        if !self.is_explicit() {
             // A command with all of its options must work even if the current context is broken.
             return Ok(self.find().ok().flatten().filter(|found| foreign_url(found).is_none()));
         }

@@ -27,13 +27,14 @@ use anyhow::Context as _;
 pub(crate) use self::args::DevArgs;
 use self::layout::DevLayout;
 use crate::{
-    cli::{console, context::DevRegistration},
+    cli::{
+        console,
+        context::{DevRegistration, LOCK_FILE},
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util,
 };
 
-/// The lock file that prevents two `dev` processes from sharing a data directory.
-const LOCK_FILE: &str = "dev.lock";
 /// Number of nodes in the private BitTorrent DHT. With a few nodes, a lookup behaves as in the
 /// public DHT. Each node is one thread.
 const DHT_NODES: usize = 3;

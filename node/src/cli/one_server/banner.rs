@@ -3,7 +3,10 @@
 
 use super::setup::Change;
 use crate::{
-    cli::console::{format_duration, outln, sanitize, shell_word},
+    cli::{
+        console::{format_duration, outln, sanitize, shell_word},
+        context::ContextArgs,
+    },
     config::Config,
     frontends::OrderFailure,
     serve::{Domain, StartupEvent},
@@ -66,8 +69,10 @@ fn serving(dir: &ServerDir, domain: &Domain, config: &Config) -> String {
     }
     lines.push(format!("  Settings  {}", dir.config_file().display()));
     let sudo = if *dir == ServerDir::new(SYSTEM_DIR) { "sudo " } else { "" };
+    // Without --data-dir, the commands would prefer the user's current context.
+    let has_context = !matches!(ContextArgs::default().find(), Ok(None));
     let flag = match ServerDir::for_current_user() {
-        Some(default) if default == *dir => String::new(),
+        Some(default) if default == *dir && !has_context => String::new(),
         _ => format!(" --data-dir {}", shell_word(&dir.path().to_string_lossy())),
     };
     lines.push("\nNext steps (see docs/guides/one-server.md):".to_owned());
