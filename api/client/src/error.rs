@@ -106,7 +106,7 @@ impl ApiError {
 #[non_exhaustive]
 pub enum ClientError {
     /// The client could not connect to the server, so the request was not sent.
-    #[error("cannot reach the gateway")]
+    #[error("cannot reach the server")]
     Connect(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The connection was lost. The gateway may have processed the request.
     #[error("lost the connection to the gateway")]

@@ -32,7 +32,7 @@ pub(crate) struct MeshSection {
     #[schemars(extend("x-renamed-from" = "mesh.networks"))]
     pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum number of times that radios in the mesh may forward a message from a web user. With
-    /// 0, only the gateway itself gets the message. Meshtastic allows at most 7.
+    /// 0, only the radio that is connected to the cluster gets it. Meshtastic allows at most 7.
     #[default(7)]
     #[schemars(extend("x-renamed-from" = "mesh.hops-max"))]
     pub(crate) max_hops: u32,

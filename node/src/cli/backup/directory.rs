@@ -41,7 +41,10 @@ enum BackupDirError {
     #[error("{0} is not empty: specify an empty directory or a path that does not exist")]
     NotEmpty(PathBuf),
     /// The backup is incomplete, because its directory has no `manifest.json`.
-    #[error("{0} is not a complete backup: manifest.json is missing")]
+    #[error(
+        "{0} is not a complete backup: manifest.json is missing. If you used `backup --into`, \
+         choose one of the subdirectories"
+    )]
     Incomplete(PathBuf),
     /// The backup's manifest does not match the hash stored with the keys. Either the manifest was
     /// modified, or the keys belong to a different backup.

@@ -78,7 +78,8 @@ pub(super) enum MosaicCommand {
         /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// File with your secret key; pass it to announce this server as your first Mosaic server
+        /// File with your secret key; with it, the command publishes this server in the DHT as your
+        /// preferred server
         #[arg(long, value_name = "FILE", conflicts_with = "key")]
         key_file: Option<PathBuf>,
         /// Comma-separated list of what this server stores for you: outbox (your records), inbox

@@ -229,7 +229,7 @@ fn send_explains_untrusted_ca_and_oversized_message() {
     let wrong_ca = wrong_ca.args(args).output().unwrap();
     assert_eq!(wrong_ca.status.code(), Some(8));
     let stderr = String::from_utf8(wrong_ca.stderr).unwrap();
-    assert!(stderr.contains("cannot reach the gateway"), "{stderr}");
+    assert!(stderr.contains("cannot reach the server"), "{stderr}");
     assert!(stderr.contains("certificate"), "{stderr}");
 
     let large = node.dir.path().join("large");
