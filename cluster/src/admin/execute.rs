@@ -70,6 +70,9 @@ pub(super) async fn execute_command(
             inputs.boot_id =
                 fetch_boot_id(process, client, &topology, NodeId(node), deadline).await?;
         }
+        AdminCommand::Replace { node } => {
+            check_replacement(client, &topology, NodeId(node), deadline).await?;
+        }
         AdminCommand::FinishUpgrade => {
             let observations = client.observe_members(&topology, deadline).await;
             inputs.features = feature_activation::features_to_activate(&topology, &observations)?;
@@ -89,6 +92,33 @@ pub(super) async fn execute_command(
             ProposeResult::Unknown => return Err(AdminError::OutcomeUnknown),
         }
     }
+}
+
+/// Checks that every group keeps a majority of running voters if `node` discards its replicas.
+///
+/// The metadata group's own check does not know which nodes are down. Without this check, a typo
+/// that replaces a healthy node while another node is down would cost the cluster its quorum.
+async fn check_replacement(
+    client: &AdminClient,
+    topology: &Topology,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<(), AdminError> {
+    // For a node that has not joined with its current disk, only the join token changes.
+    if !topology.member(node).is_some_and(|member| member.admitted) {
+        return Ok(());
+    }
+    let observations = client.observe_members(topology, deadline).await;
+    let remains = |voter: &&NodeId| {
+        **voter != node && observations.get(voter).is_some_and(|it| it.report.is_some())
+    };
+    for (group, placement) in topology.placements() {
+        let voters = placement.voter_nodes();
+        if voters.contains(&node) && voters.iter().filter(remains).count() <= voters.len() / 2 {
+            return Err(AdminError::WouldLoseQuorum(group.0));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the boot id of `node`, a random number that identifies its current process.

@@ -21,7 +21,7 @@ pub enum JoinRejection {
     /// The join token was already used with another data directory.
     #[error(
         "the join token was already used with another data directory; restore that directory, \
-         or tell the cluster to replace the node"
+         or get a new token with `heliograph cluster replace` and this node's id"
     )]
     TokenUsed,
 }
@@ -47,7 +47,7 @@ pub enum NodeFailure {
     /// The node is a member of the cluster, but its data directory is empty.
     #[error(
         "this node's disk is empty, but it is already a cluster member: restore its data \
-         directory, or tell the cluster to replace the node"
+         directory, or get a join token with `heliograph cluster replace`"
     )]
     DiskLost,
     /// The cluster has enabled features that this older release does not support.

@@ -39,8 +39,8 @@ pub enum AdminError {
     AddressTaken(NodeNumber),
     /// The change would leave a Raft group without a majority of up-to-date replicas.
     #[error(
-        "Raft group {0} would be left without a majority of up-to-date replicas: first restore \
-         the group's other nodes"
+        "Raft group {0} would be left without a majority of up-to-date replicas: check the node \
+         id, and first restore the group's other nodes"
     )]
     WouldLoseQuorum(u32),
     /// The node still has a replica of this Raft group.

@@ -188,6 +188,10 @@ fn messages_survive_node_join_replacement_and_removal() {
     let (code, output) = NodeProcess::start(&log, &nodes[0].config, &[]).wait_for_exit();
     assert_eq!(code, Some(6), "{output}");
     assert!(output.contains("disk is empty, but it is already a cluster member"), "{output}");
+    // Replacing the wrong node would leave some groups with one running replica out of three.
+    let mistyped = operator.run(&["replace", "2"]);
+    let error = utf8(&mistyped.stderr);
+    assert!(!mistyped.status.success() && error.contains("without a majority"), "{error}");
     operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
