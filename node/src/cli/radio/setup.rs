@@ -119,6 +119,8 @@ mod tests {
         });
         let manifest = serde_json::json!({ "admin_token_file": "", "nodes": nodes, "more": 1 });
         fs::write(dir.path().join("cluster.json"), manifest.to_string()).unwrap();
+        let dev_lock = fs::File::create(dir.path().join("dev.lock")).unwrap();
+        dev_lock.lock().unwrap();
         let first = setup(dir.path(), &[]).unwrap();
         assert_eq!(first.mqtt_urls, ["mqtt://a", "mqtt://b"]);
         assert_eq!(first.http_url.as_deref(), Some("http://a"));

@@ -74,6 +74,12 @@ impl Operator<'_> {
         support::heliograph(&[&["cluster"], args, &["--data-dir", dir]].concat())
     }
 
+    fn assert_refuses(&self, args: &[&str], expected: &str) {
+        let output = self.run(args);
+        let error = utf8(&output.stderr);
+        assert!(!output.status.success() && error.contains(expected), "{error}");
+    }
+
     fn json(&self, args: &[&str]) -> Value {
         let output = self.run(&[args, &["--output", "json"]].concat());
         support::cluster_json(&output)
@@ -189,9 +195,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     assert_eq!(code, Some(6), "{output}");
     assert!(output.contains("disk is empty, but it is already a cluster member"), "{output}");
     // Replacing the wrong node would leave some groups with one running replica out of three.
-    let mistyped = operator.run(&["replace", "2"]);
-    let error = utf8(&mistyped.stderr);
-    assert!(!mistyped.status.success() && error.contains("without a majority"), "{error}");
+    operator.assert_refuses(&["replace", "2"], "without a majority");
     operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
