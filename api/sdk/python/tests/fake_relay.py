@@ -1,4 +1,4 @@
-"""A scriptable stand-in for a cluster, for faults that a real cluster cannot produce on demand.
+"""A scriptable fake of a cluster, for faults that a real cluster cannot produce on demand.
 
 The conformance suite tests the SDK against a real cluster.
 """
