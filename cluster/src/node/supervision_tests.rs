@@ -44,6 +44,9 @@ impl Host for PanickingHost {
 
 /// Starts a cluster of one node with one shard.
 async fn start(host: Arc<PanickingHost>) -> Node {
+    // Use the Raft timers of a simulation. The production timers skip very short sleeps, so on a
+    // paused clock they can loop without the time ever advancing.
+    crate::raft::seed_thread_rng(0);
     let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
     let stores = Stores {
         log: log.clone(),
