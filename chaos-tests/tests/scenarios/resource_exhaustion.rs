@@ -239,20 +239,23 @@ async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     send(&mut established, "before", 20).await?;
     let before = cluster.usage(1)?.anonymous_bytes;
     let held = open_greedy_connections(node, &device).await?;
+    // The attacker's data may still be in the kernel's buffers, so wait until the node has read it.
+    let rejections = eventually("the node rejects greedy clients", TIMEOUT, async || {
+        let metric = "heliograph_server_client_memory_rejections_total";
+        match read_metric(&cluster, 1, metric, "").await {
+            Ok(rejections) if rejections > 0.0 => Ok(rejections),
+            other => Err(other),
+        }
+    })
+    .await;
     let after = cluster.usage(1)?.anonymous_bytes;
-    let rejections =
-        read_metric(&cluster, 1, "heliograph_server_client_memory_rejections_total", "").await?;
     let used = read_metric(&cluster, 1, "heliograph_server_client_memory_bytes", "").await?;
     eprintln!(
         "heap grew from {before} to {after}, {used} bytes held by clients, {rejections} \
          rejections"
     );
     ensure!(after < before + MAX_HEAP_GROWTH_BYTES, "the heap grew from {before} to {after}");
-    ensure!(
-        rejections > 0.0 && used <= (16 << 20) as f64,
-        "expected rejections and at most 16 MiB in use, got {rejections} rejections and {used} \
-         bytes"
-    );
+    ensure!(used <= (16 << 20) as f64, "expected at most 16 MiB in use, got {used} bytes");
     // While the attacker's connections still hold memory, the node must serve both an already
     // connected client and a new client.
     send(&mut established, "after", 20).await?;
