@@ -58,6 +58,7 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
         ports::ensure_free(node.id, node.http, node.peer, node.admin)
             .or_exit(ExitReason::AddressInUse)?;
     }
+    let _ports = ports::reserve_block(layout.nodes[0].peer.port());
     // `mosaic bootstrap` needs a DHT, and a development cluster must not publish to the public one.
     let dht = mainline::Testnet::builder(DHT_NODES).build();
     let dht = dht.context("cannot start the private DHT on 127.0.0.1")?;

@@ -86,11 +86,11 @@ pub(super) fn ensure_free(
 /// Picks `count` ports that are free for UDP and TCP.
 pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
     let mut picked = Vec::with_capacity(usize::from(count));
-    let blocks = u32::from((PORT_RANGE_END - PORT_RANGE_START) / PORTS_PER_BLOCK);
-    let block = u16::try_from(std::process::id() % blocks)
-        .expect("the block index is less than the number of ports");
-    let mut ranges =
-        vec![(PORT_RANGE_START + block * PORTS_PER_BLOCK, PORTS_PER_BLOCK); ATTEMPTS_PER_PORT / 2];
+    let blocks = (PORT_RANGE_START..PORT_RANGE_END).step_by(usize::from(PORTS_PER_BLOCK));
+    let block_count = blocks.len();
+    let blocks = blocks.cycle().skip(std::process::id() as usize % block_count);
+    let block = blocks.take(block_count).find(|first| reserve_block(*first).is_some())?;
+    let mut ranges = vec![(block, PORTS_PER_BLOCK); ATTEMPTS_PER_PORT / 2];
     ranges.resize(
         usize::from(count) * ATTEMPTS_PER_PORT,
         (PORT_RANGE_START, PORT_RANGE_END - PORT_RANGE_START),
@@ -110,6 +110,16 @@ pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
     (picked.len() == usize::from(count)).then_some(picked)
 }
 
+/// Keeps other clusters from picking ports in the block that contains `port`, for as long as the
+/// returned socket is open. They could otherwise take the ports of a node while that node is down.
+///
+/// Returns `None` if the block is already reserved.
+pub(super) fn reserve_block(port: u16) -> Option<UdpSocket> {
+    // Each block is represented by one port just after the range.
+    let block = port.checked_sub(PORT_RANGE_START)? / PORTS_PER_BLOCK;
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, PORT_RANGE_END + block)).ok()
+}
+
 /// Binds `address` for TCP and UDP and releases it again. Fails if either port is in use.
 fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
     let _tcp = TcpListener::bind(address)?;
@@ -118,6 +128,8 @@ fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use heliograph_testkit::{eventually_blocking, secs};
+
     use super::*;
 
     #[test]
@@ -126,6 +138,15 @@ mod tests {
         let distinct: std::collections::BTreeSet<_> = ports.iter().collect();
         assert_eq!(distinct.len(), 9);
         assert!(ports.iter().all(|port| (PORT_RANGE_START..PORT_RANGE_END).contains(port)));
+    }
+
+    #[test]
+    fn reserved_block_is_not_picked_again() {
+        let block = |port: u16| (port - PORT_RANGE_START) / PORTS_PER_BLOCK;
+        let first = pick_free(1).unwrap()[0];
+        // Another test may be probing the same block at this moment.
+        let _reservation = eventually_blocking(secs(10), || reserve_block(first).ok_or("in use"));
+        assert_ne!(block(pick_free(1).unwrap()[0]), block(first));
     }
 
     #[test]
