@@ -1,5 +1,5 @@
 //! Error codes of the mesh API. The codes that all frontends share are in
-//! [`heliograph_server::codes`].
+//! [`heliograph_server::codes`](mod@heliograph_server::codes).
 
 // Invalid headers get the shared `validation_failed` code, whose status is 400 instead of 422.
 pub(crate) use heliograph_server::codes::{VALIDATION_FAILED as INVALID_HEADER, *};
