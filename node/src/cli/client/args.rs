@@ -286,8 +286,8 @@ pub(crate) enum ContactCommand {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Who may send to this device: everyone, only devices that it writes to from now on
-        /// (`contacted`), or only senders allowed with `contact approve`
+        /// Senders that this device accepts: all of them, only devices that it writes to from now
+        /// on (`contacted`), or only those allowed with `contact approve`
         ///
         /// Approved senders are always accepted.
         #[arg(value_enum)]
