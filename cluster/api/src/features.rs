@@ -30,6 +30,14 @@ pub enum Feature {
     /// Shards record sudden large changes of the wall clock. An operator can confirm the new time,
     /// or reset a shard's date if it is in the future.
     ClockJumps,
+    /// The MOSA frontend stores upload attempts separately, and holds call offers for sleeping
+    /// devices.
+    MosaRevision2,
+    /// The Meshtastic frontend holds messages for radios that are out of range, and stores key
+    /// changes, channels, priorities and replies.
+    MeshRevision2,
+    /// The Mosaic frontend stores withdrawal tombstones, inbox deletions and blocked senders.
+    MosaicRevision2,
 }
 
 impl Feature {
@@ -45,6 +53,9 @@ impl Feature {
             Self::LostBlobs => 1 << 20,
             Self::RollbackDetection => 1 << 14,
             Self::ClockJumps => 1 << 16,
+            Self::MosaRevision2 => 1 << 25,
+            Self::MeshRevision2 => 1 << 26,
+            Self::MosaicRevision2 => 1 << 27,
         }
     }
 }
@@ -59,6 +70,9 @@ pub const BASELINE_FEATURES: u64 = 0x47f;
 pub const SUPPORTED_FEATURES: u64 = BASELINE_FEATURES
     | Feature::ClockJumps.bit()
     | Feature::LostBlobs.bit()
+    | Feature::MeshRevision2.bit()
+    | Feature::MosaRevision2.bit()
+    | Feature::MosaicRevision2.bit()
     | Feature::MultipleFeedEntries.bit()
     | Feature::OwnerChangeReset.bit()
     | Feature::RetainedMessages.bit()

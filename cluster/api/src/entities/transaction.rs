@@ -54,6 +54,12 @@ impl Transaction<'_> {
         self.entity
     }
 
+    /// Returns `true` if the cluster has enabled `feature`. Until then, a transaction must write
+    /// only data that the previous release can read.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.features & feature.bit() != 0
+    }
+
     /// Returns the row at `key`.
     ///
     /// # Errors
@@ -123,7 +129,7 @@ impl Transaction<'_> {
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
         if self.index.feed_payload.is_none() {
             self.index.feed_payload = Some(payload.into());
-        } else if self.features & Feature::MultipleFeedEntries.bit() != 0 {
+        } else if self.has_feature(Feature::MultipleFeedEntries) {
             self.index.extra_feed_payloads.push(payload.into());
         } else {
             self.abort(TxnError::FeatureDisabled);
