@@ -55,8 +55,9 @@ const KEEPALIVE_RETRIES: u32 = 4;
 /// keepalives while data is in flight, and would otherwise retransmit for about 15 minutes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum unsent bytes in a socket's buffer. The kernel's default of several megabytes would hide
-/// a slow reader for minutes and waste memory on stalled clients.
-const MAX_UNSENT_BYTES: u32 = 64 * 1024;
+/// a slow reader for minutes and waste memory on stalled clients. A Pong has to wait behind these
+/// bytes, which takes 2 s on a 64 kbit/s link.
+const MAX_UNSENT_BYTES: u32 = 16 * 1024;
 
 /// Accepts TCP connections until its task is canceled.
 pub(crate) struct AcceptLoop {
