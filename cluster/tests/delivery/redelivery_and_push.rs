@@ -77,7 +77,7 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         let next_to_wake = async |relays: Vec<Arc<dyn heliograph_cluster_api::Relay>>, seconds| {
             let next = relays.iter().map(|relay| relay.next_device_to_wake());
             let next = tokio::time::timeout(Duration::from_secs(seconds), select_all(next)).await;
-            next.ok().map(|(device, ..)| device.as_str().to_owned())
+            next.ok().map(|(wake_up, ..)| wake_up.device.as_str().to_owned())
         };
         let all_relays = |cluster: &Cluster| (0..NODES).map(|node| cluster.relay(node)).collect();
         alice.send(&cluster, 0, &alice, "not for bob").await.unwrap();

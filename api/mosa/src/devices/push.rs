@@ -124,7 +124,7 @@ impl PushService {
     /// Sends a push notification to each device that this node is asked to wake. Never returns.
     pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
         loop {
-            let device = self.relay.next_device_to_wake().await;
+            let device = self.relay.next_device_to_wake().await.device;
             if !self.relay.client_policy().push_enabled {
                 continue;
             }

@@ -139,6 +139,9 @@ pub enum EphemeralOutcome {
     /// The frame of live data was forwarded to at least one node on which the recipient has a
     /// connection.
     Forwarded,
+    /// The recipient has no open connection, but the call signal is held and a push notification
+    /// wakes the recipient.
+    Held,
     /// The recipient has no open connection.
     Unavailable,
     /// The live data frame was not forwarded. The sender may not learn the reason, because the

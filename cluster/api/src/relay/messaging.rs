@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::{
     Accepted, AckItem, DeliveryWindow, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
-    MessageStatus, NewMessage, Principal, PushSink, QuotaCheck, RelayError, Session,
+    MessageStatus, NewMessage, Principal, PushSink, QuotaCheck, RelayError, Session, SignalKind,
+    WakeUp,
 };
 use crate::model::{DeviceId, Message, Priority};
 
@@ -66,12 +67,17 @@ pub trait Messaging: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>>;
 
-    /// Waits for the next device that needs a push notification because it has pending messages and
-    /// no open connection.
+    /// Waits for the next device that needs a push notification. Such a device has a pending
+    /// message or a held call offer. It either has no open connection, or has confirmed nothing for
+    /// a few seconds.
     ///
-    /// Each device is reported on only one node, and not again until it connects, reads its mailbox
-    /// or 10 minutes have passed.
-    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId>;
+    /// Each wake-up is reported on only one node. Messages do not wake a device again until it
+    /// connects, reads its mailbox, confirms a message or 10 minutes have passed.
+    fn next_device_to_wake(&self) -> BoxFuture<'_, WakeUp>;
+
+    /// Returns `true` if a wake-up that this node reported is still worth sending. Returns `false`
+    /// once the device has responded, nothing waits for it, or another node is responsible for it.
+    fn is_wake_up_needed(&self, wake_up: &WakeUp) -> bool;
 
     /// Subscribes a connection to its device's mailbox. The backlog is pushed first, then new
     /// messages. If the device has several connections, only the newest one gets messages.
@@ -95,6 +101,27 @@ pub trait Messaging: Send + Sync + 'static {
     fn send_ephemeral(
         &self,
         frame: EphemeralFrame,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>>;
+
+    /// Forwards a signaling frame of a call to the recipient's open connections. A sender's signals
+    /// to one recipient keep the order in which their futures were first polled.
+    ///
+    /// If the recipient has approved the sender, an offer also wakes the recipient. The offer and
+    /// the signals that follow it are then held in memory, and pushed to each new connection of the
+    /// recipient. They are discarded when one of these events occurs:
+    ///
+    /// - The sender hangs up.
+    /// - The recipient sends any signal to the sender.
+    /// - [`crate::CALL_OFFER_TTL`] has passed.
+    /// - The leader of the recipient's shard changes.
+    ///
+    /// While the feature `MosaRevision2` is disabled, this call is the same as
+    /// [`Messaging::send_ephemeral`].
+    fn send_call_signal(
+        &self,
+        frame: EphemeralFrame,
+        kind: SignalKind,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>>;
 }

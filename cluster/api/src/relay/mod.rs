@@ -8,10 +8,11 @@ mod message;
 mod messaging;
 mod node_info;
 mod session;
+mod wake_up;
 
 pub use self::{
     auth::*, contacts::*, device_admin::*, error::*, message::*, messaging::*, node_info::*,
-    session::*,
+    session::*, wake_up::*,
 };
 
 /// All device and mailbox operations. A call's deadline also applies to all nested requests.

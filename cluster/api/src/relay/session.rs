@@ -40,6 +40,10 @@ pub trait Session: Send + Sync + 'static {
     /// The call returns immediately. The session retries until the change is committed.
     fn retain(&self, items: &[(Priority, u64)]);
 
+    /// Reports that the device has received a call offer on this connection, so that no push
+    /// notification is sent for the call. The call returns immediately.
+    fn confirm_call_offer(&self);
+
     /// Retries the rejected pushes and resumes delivery after `delay`.
     fn resume_after(&self, delay: Duration);
 

@@ -18,7 +18,7 @@ use heliograph_cluster_api::{
     EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging,
     NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof,
     Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
-    Session,
+    Session, SignalKind, WakeUp,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -200,8 +200,13 @@ impl Messaging for RelayHandle {
         Box::pin(self.messaging.query_status(message, true, deadline))
     }
 
-    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
+    fn next_device_to_wake(&self) -> BoxFuture<'_, WakeUp> {
         Box::pin(self.push_triggers.next_device_to_wake())
+    }
+
+    fn is_wake_up_needed(&self, wake_up: &WakeUp) -> bool {
+        let Ok(topology) = self.messaging.router.topology() else { return false };
+        self.push_triggers.needs_push(&topology.key_hasher().mailbox(&wake_up.device))
     }
 
     fn connect(
@@ -217,6 +222,15 @@ impl Messaging for RelayHandle {
     fn send_ephemeral(
         &self,
         frame: EphemeralFrame,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+        Box::pin(self.ephemeral.forward(frame, deadline))
+    }
+
+    fn send_call_signal(
+        &self,
+        frame: EphemeralFrame,
+        _kind: SignalKind,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
         Box::pin(self.ephemeral.forward(frame, deadline))

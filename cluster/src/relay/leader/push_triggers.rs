@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
+use heliograph_cluster_api::{WakeReason, WakeUp};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{granted_leases::GrantedLeases, led_shards::LedShards};
 use crate::{
     machine::queries,
-    model::{DeviceId, MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
+    model::{MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
 };
 
 /// Minimum time between two push notifications to a device. A new message can trigger a
@@ -193,14 +194,14 @@ impl PushTriggers {
         }
     }
 
-    fn needs_push(&self, mailbox: &MailboxKey) -> bool {
+    pub(crate) fn needs_push(&self, mailbox: &MailboxKey) -> bool {
         let Ok((shard, _)) = self.shards.require_slot_leader(mailbox.slot()) else { return false };
         // Ignore read errors here, because storage failures are reported elsewhere.
         shard.read(|rows| queries::needs_push(rows, mailbox)).unwrap_or(false)
     }
 
     /// Waits for the next device that needs a push notification and returns its id.
-    pub(crate) async fn next_device_to_wake(&self) -> DeviceId {
+    pub(crate) async fn next_device_to_wake(&self) -> WakeUp {
         loop {
             match self.queue.next() {
                 NextAction::Mailbox(mailbox) => {
@@ -208,7 +209,7 @@ impl PushTriggers {
                         continue;
                     };
                     if let Ok(Some(row)) = shard.read(|rows| queries::device(rows, &mailbox)) {
-                        return row.device;
+                        return WakeUp { device: row.device, reason: WakeReason::Message };
                     }
                 }
                 NextAction::Deferred(mailbox) => {

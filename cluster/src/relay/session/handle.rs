@@ -103,6 +103,8 @@ impl Session for SessionHandle {
         }
     }
 
+    fn confirm_call_offer(&self) {}
+
     fn resume_after(&self, delay: Duration) {
         let entry = Arc::clone(&self.entry);
         self.manager.tasks.spawn_critical("resume-delivery", async move {
@@ -186,6 +188,8 @@ impl Session for RejectedSession {
     }
 
     fn retain(&self, _items: &[(Priority, u64)]) {}
+
+    fn confirm_call_offer(&self) {}
 
     fn resume_after(&self, _delay: Duration) {}
 

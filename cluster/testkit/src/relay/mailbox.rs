@@ -37,6 +37,8 @@ pub(super) struct Mailbox {
     pub(super) is_push_enabled: bool,
     /// Whether the device was woken and has not connected or read its mailbox since.
     pub(super) is_woken: bool,
+    /// The held call offers and the signals that followed them, each with its sender.
+    pub(super) held_signals: Vec<(DeviceId, Bytes)>,
 }
 
 impl Mailbox {

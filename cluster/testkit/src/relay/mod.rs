@@ -15,12 +15,12 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, ClientPolicy, CloseReason,
-    ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo,
-    DeviceLink, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, ClientPolicy,
+    CloseReason, ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor,
+    DeviceInfo, DeviceLink, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
     MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck,
     RecoveryCode, RecoveryProof, Registration, RelayError, RelayHealth, RelayStatus, ResumeHint,
-    ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
+    ResumeTicket, RevokeScope, SenderUsage, Session, SignalKind, Subnet, WakeReason, WakeUp,
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
 };
 use parking_lot::Mutex;
@@ -51,6 +51,7 @@ type Reply<'a, T> = BoxFuture<'a, Result<T, RelayError>>;
 /// - Nothing expires, and quotas are not enforced. [`InMemoryRelay::fail_next`] injects errors such
 ///   as [`RelayError::MailboxFull`] and [`RelayError::Unavailable`].
 /// - A session ignores its [`DeliveryWindow`] and pushes every message immediately.
+/// - A device with an open session is never woken.
 #[derive(Clone, Default)]
 pub struct InMemoryRelay {
     state: Arc<Mutex<State>>,
@@ -200,7 +201,7 @@ struct State {
     sessions: HashMap<DeviceId, Vec<Arc<FakeSession>>>,
     /// The issued resume tickets. A ticket maps to `None` once it has been used.
     tickets: HashMap<String, Option<Principal>>,
-    devices_to_wake: VecDeque<DeviceId>,
+    devices_to_wake: VecDeque<WakeUp>,
     sent_order: Vec<MessageId>,
     fail_next: VecDeque<RelayError>,
     not_ready_reason: Option<&'static str>,
@@ -325,8 +326,34 @@ impl State {
         mailbox.pending.push(message);
         if mailbox.is_push_enabled && !mailbox.is_woken && sessions.is_empty() {
             mailbox.is_woken = true;
-            self.devices_to_wake.push_back(device.clone());
+            let wake_up = WakeUp { device: device.clone(), reason: WakeReason::Message };
+            self.devices_to_wake.push_back(wake_up);
         }
+    }
+
+    /// Holds or discards call signals. Returns `true` if the signal is held for a device that push
+    /// notifications can wake.
+    fn hold_signal(&mut self, frame: &EphemeralFrame, kind: SignalKind) -> bool {
+        let EphemeralFrame { sender, recipient, payload } = frame;
+        self.mailbox(sender).held_signals.retain(|(caller, _)| caller != recipient);
+        let is_offline = self.sessions(recipient).is_empty();
+        let mailbox = self.mailbox(recipient);
+        if kind != SignalKind::Other {
+            mailbox.held_signals.retain(|(caller, _)| caller != sender);
+        }
+        let is_held = match kind {
+            SignalKind::Offer => mailbox.contacts.get(sender) == Some(&ContactState::Approved),
+            _ => mailbox.held_signals.iter().any(|(caller, _)| caller == sender),
+        };
+        if is_held {
+            mailbox.held_signals.push((sender.clone(), payload.clone()));
+        }
+        let can_wake = is_held && mailbox.is_push_enabled;
+        if can_wake && is_offline && kind == SignalKind::Offer {
+            let reason = WakeReason::Call { expires_at: Instant::now() + CALL_OFFER_TTL };
+            self.devices_to_wake.push_back(WakeUp { device: recipient.clone(), reason });
+        }
+        can_wake
     }
 
     /// Pushes the messages that the device's newest session has not received yet.
@@ -407,6 +434,8 @@ pub struct FakeSession {
     pub delivered: Mutex<Vec<(Priority, u64)>>,
     /// Pushes that are waiting because the connection's queue was full.
     pub deferred: Mutex<VecDeque<Push>>,
+    /// The number of calls to [`Session::confirm_call_offer`].
+    pub confirmed_offers: AtomicUsize,
 }
 
 impl FakeSession {
@@ -480,6 +509,10 @@ impl Session for SessionHandle {
         let mailbox = state.mailbox(&self.session.device);
         let pending = mailbox.pending.iter().map(Message::position);
         mailbox.retained.extend(pending.filter(|position| items.contains(position)));
+    }
+
+    fn confirm_call_offer(&self) {
+        self.session.confirmed_offers.fetch_add(1, Ordering::SeqCst);
     }
 
     fn resume_after(&self, _delay: Duration) {
@@ -688,8 +721,18 @@ impl Messaging for InMemoryRelay {
         })
     }
 
-    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
+    fn next_device_to_wake(&self) -> BoxFuture<'_, WakeUp> {
         Box::pin(self.wait_for(|state| state.devices_to_wake.pop_front()))
+    }
+
+    fn is_wake_up_needed(&self, wake_up: &WakeUp) -> bool {
+        let mut state = self.state.lock();
+        let mailbox = state.mailbox(&wake_up.device);
+        let is_waiting = match wake_up.reason {
+            WakeReason::Message => mailbox.is_woken && mailbox.queued().next().is_some(),
+            WakeReason::Call { .. } => !mailbox.held_signals.is_empty(),
+        };
+        is_waiting && mailbox.is_push_enabled
     }
 
     fn connect(
@@ -706,6 +749,7 @@ impl Messaging for InMemoryRelay {
             offered: Mutex::new(received.iter().map(|position| (*position, None)).collect()),
             delivered: Mutex::default(),
             deferred: Mutex::default(),
+            confirmed_offers: AtomicUsize::new(0),
         });
         let handle = Arc::new(SessionHandle { relay: self.clone(), session: Arc::clone(&session) });
         let mut state = self.state.lock();
@@ -715,6 +759,10 @@ impl Messaging for InMemoryRelay {
         state.sessions.entry(principal.device.clone()).or_default().push(Arc::clone(&session));
         let mailbox = state.mailbox(&principal.device);
         mailbox.is_woken = false;
+        for (_, payload) in &mailbox.held_signals {
+            // A connection drops live frames for which it has no space.
+            let _ = session.sink.push(Push::Ephemeral(payload.clone()));
+        }
         for (priority, seq) in mailbox.cancelled.iter().copied() {
             session.push_in_order(Push::Skipped {
                 priority,
@@ -742,6 +790,22 @@ impl Messaging for InMemoryRelay {
                 Some(ContactState::Approved) => EphemeralOutcome::Unavailable,
                 _ => EphemeralOutcome::Undisclosed,
             })
+        })
+    }
+
+    fn send_call_signal(
+        &self,
+        frame: EphemeralFrame,
+        kind: SignalKind,
+        deadline: Instant,
+    ) -> Reply<'_, EphemeralOutcome> {
+        let can_wake = self.state.lock().hold_signal(&frame, kind);
+        let forwarded = self.send_ephemeral(frame, deadline);
+        Box::pin(async move {
+            match forwarded.await? {
+                EphemeralOutcome::Unavailable if can_wake => Ok(EphemeralOutcome::Held),
+                outcome => Ok(outcome),
+            }
         })
     }
 }

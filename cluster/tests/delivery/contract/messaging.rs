@@ -225,7 +225,8 @@ async fn quota_check_applies_recipient_rules(services: &Services) {
 async fn offline_device_is_woken_once_until_it_reads(services: &Services) {
     let next_device = async || {
         let waits = services.nodes.iter().map(|node| node.next_device_to_wake());
-        timeout(secs(20), futures_util::future::select_all(waits)).await.ok().map(|first| first.0)
+        let first = timeout(secs(20), futures_util::future::select_all(waits)).await.ok();
+        first.map(|(wake_up, ..)| wake_up.device)
     };
     services.sign_up("bob").await;
     services.sign_up("carol").await;

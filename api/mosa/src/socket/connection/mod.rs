@@ -504,7 +504,11 @@ impl ConnectionActor {
             Completion::Ephemeral(
                 _,
                 _,
-                Ok(EphemeralOutcome::Forwarded | EphemeralOutcome::Undisclosed),
+                Ok(
+                    EphemeralOutcome::Forwarded
+                    | EphemeralOutcome::Held
+                    | EphemeralOutcome::Undisclosed,
+                ),
             ) => {}
             Completion::Ephemeral(
                 sender,
