@@ -37,6 +37,7 @@ const DEBUG_LOG_LINE: &[u8] = b"INFO  | 12:00:00 7 [SerialConsole] Client wants 
 pub(crate) struct ClientApi {
     number: NodeNum,
     root_topic: String,
+    is_serial: bool,
     decoder: FrameDecoder,
     output: Vec<u8>,
     /// MQTT messages that the radio keeps until a connected application is ready to receive them.
@@ -56,10 +57,11 @@ pub(crate) struct ClientApi {
 }
 
 impl ClientApi {
-    pub(crate) fn new(number: NodeNum, root_topic: String) -> Self {
+    pub(crate) fn new(number: NodeNum, root_topic: String, is_serial: bool) -> Self {
         Self {
             number,
             root_topic,
+            is_serial,
             decoder: FrameDecoder::default(),
             output: Vec::new(),
             pending_publishes: VecDeque::new(),
@@ -149,6 +151,18 @@ impl Link for ClientApi {
         (self.is_configured, self.last_received_at, self.last_text_at) = (false, None, None);
     }
 
+    fn on_restart(&mut self) -> bool {
+        let last_received_at = self.last_received_at;
+        *self = Self::new(self.number, self.root_topic.clone(), self.is_serial);
+        match last_received_at {
+            Some(at) if self.is_serial => {
+                self.on_connected(at);
+                false
+            }
+            other => other.is_some(),
+        }
+    }
+
     fn handle_input(&mut self, bytes: &[u8]) {
         self.decoder.feed(bytes);
     }
@@ -209,7 +223,7 @@ mod tests {
     const START: Duration = Duration::ZERO;
 
     fn api() -> ClientApi {
-        let mut api = ClientApi::new(NodeNum(7), "msh/EU_868".into());
+        let mut api = ClientApi::new(NodeNum(7), "msh/EU_868".into(), false);
         api.on_connected(START);
         api
     }

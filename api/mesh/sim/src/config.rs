@@ -32,6 +32,12 @@ pub struct RadioSimConfig {
     /// Whether the radios drop packets that arrived over MQTT. This is the default for new radios
     /// in Europe.
     pub ignores_mqtt: bool,
+    /// Whether the MQTT server has a private IP address. To a public address, the gateway does not
+    /// publish the channel packets of other radios that have "OK to MQTT" off, which include their
+    /// node info and acknowledgments.
+    pub is_server_private: bool,
+    /// Whether the proxy application uses a serial cable, which stays connected during a restart.
+    pub is_serial: bool,
 }
 
 impl Default for RadioSimConfig {
@@ -47,6 +53,8 @@ impl Default for RadioSimConfig {
             reconnect_delay: Duration::from_secs(30),
             proxy_enabled: false,
             ignores_mqtt: false,
+            is_server_private: true,
+            is_serial: false,
         }
     }
 }

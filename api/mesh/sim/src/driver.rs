@@ -6,11 +6,16 @@ use heliograph_mesh_wire::NodeNum;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-    sync::mpsc::{self, error::TrySendError},
+    sync::{
+        mpsc::{self, error::TrySendError},
+        oneshot,
+    },
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{RadioSim, RadioSimConfig, RadioSimConfigError, RadioSimEvent, Seed, TextFailure};
+use crate::{
+    RadioAction, RadioSim, RadioSimConfig, RadioSimConfigError, RadioSimEvent, Seed, TextFailure,
+};
 
 /// Timeout for opening a connection, also used for each write.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_BUFFER_BYTES: usize = 4096;
 /// Delay before accepting connections again after an `accept` error.
 const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
-/// Capacity of the text and event channels between the handle and the simulator task.
+/// Capacity of the command and event channels between the handle and the simulator task.
 const CHANNEL_CAPACITY: usize = 256;
 
 /// The error returned for an MQTT URL that the simulator does not support.
@@ -33,9 +38,18 @@ struct SendText {
     text: String,
 }
 
+/// A request from the handle to the simulator task.
+enum Command {
+    SendText(SendText),
+    /// Runs a function with the simulator and its current time.
+    Call(Box<Call>),
+}
+
+type Call = dyn FnOnce(&mut RadioSim, Duration) + Send;
+
 /// Handle to a running simulator. Dropping the handle stops the simulator.
 pub struct RadioSimHandle {
-    texts: mpsc::Sender<SendText>,
+    commands: mpsc::Sender<Command>,
     events: mpsc::Receiver<RadioSimEvent>,
     node_numbers: Vec<NodeNum>,
 }
@@ -63,7 +77,48 @@ impl RadioSimHandle {
             self.node_numbers.len()
         );
         // If the simulator has stopped, the caller finds out when the event stream ends.
-        let _ = self.texts.send(SendText { radio, to, text: text.to_owned() }).await;
+        let text = SendText { radio, to, text: text.to_owned() };
+        let _ = self.commands.send(Command::SendText(text)).await;
+    }
+
+    /// Applies a command or a fault to the radio with index `radio`, and waits until it has taken
+    /// effect. A restarted gateway reconnects after [`RadioSimConfig::reconnect_delay`].
+    ///
+    /// # Panics
+    /// Panics if the radio is not in this mesh.
+    pub async fn apply(&self, radio: usize, action: RadioAction) {
+        assert!(radio < self.node_numbers.len(), "there is no radio with index {radio}");
+        self.call(move |sim, now| sim.apply(radio, action, now)).await;
+    }
+
+    /// Returns the current public key of a radio, or `None` after the simulator has stopped.
+    pub async fn public_key(&self, radio: usize) -> Option<[u8; 32]> {
+        self.call(move |sim, _| sim.public_key(radio)).await
+    }
+
+    /// Moves a radio to the mesh of another gateway, and returns the radio's index there. Returns
+    /// `None` if either simulator has stopped. See [`RadioSim::add_radio`].
+    pub async fn roam(&self, radio: usize, destination: &mut Self) -> Option<usize> {
+        let roaming = self.call(move |sim, _| sim.remove_radio(radio)).await?;
+        let index = destination.call(move |sim, now| sim.add_radio(roaming, now)).await?;
+        if index == destination.node_numbers.len() {
+            destination.node_numbers.push(self.node_numbers[radio]);
+        }
+        Some(index)
+    }
+
+    /// Runs `function` in the simulator task. Returns `None` if that task has stopped.
+    async fn call<T: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut RadioSim, Duration) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (result_tx, result) = oneshot::channel();
+        let call = move |sim: &mut RadioSim, now: Duration| {
+            // The caller may have stopped waiting.
+            let _ = result_tx.send(function(sim, now));
+        };
+        self.commands.send(Command::Call(Box::new(call))).await.ok()?;
+        result.await.ok()
     }
 }
 
@@ -122,7 +177,8 @@ pub fn attach(
     seed: &Seed,
     stream: impl Duplex + 'static,
 ) -> Result<RadioSimHandle, RadioSimConfigError> {
-    let (mut driver, handle) = Driver::new(RadioSimConfig { proxy_enabled: true, ..config }, seed)?;
+    let config = RadioSimConfig { proxy_enabled: true, is_serial: true, ..config };
+    let (mut driver, handle) = Driver::new(config, seed)?;
     tokio::spawn(async move {
         driver.radio.on_connected(driver.started_at.elapsed());
         driver.drive(Some(Box::new(stream)), None).await
@@ -162,7 +218,7 @@ fn parse_mqtt_url(url: &str) -> Result<String, InvalidMqttUrl> {
 struct Driver {
     radio: RadioSim,
     started_at: Instant,
-    texts: mpsc::Receiver<SendText>,
+    commands: mpsc::Receiver<Command>,
     events: mpsc::Sender<RadioSimEvent>,
 }
 
@@ -176,10 +232,10 @@ impl Driver {
     ) -> Result<(Self, RadioSimHandle), RadioSimConfigError> {
         let radio = RadioSim::new(config, seed)?;
         let node_numbers = radio.node_numbers().collect();
-        let (texts_tx, texts) = mpsc::channel(CHANNEL_CAPACITY);
+        let (commands_tx, commands) = mpsc::channel(CHANNEL_CAPACITY);
         let (events_tx, events) = mpsc::channel(CHANNEL_CAPACITY);
-        let driver = Self { radio, started_at: Instant::now(), texts, events: events_tx };
-        Ok((driver, RadioSimHandle { texts: texts_tx, events, node_numbers }))
+        let driver = Self { radio, started_at: Instant::now(), commands, events: events_tx };
+        Ok((driver, RadioSimHandle { commands: commands_tx, events, node_numbers }))
     }
 
     /// Accepts application connections and serves one at a time.
@@ -278,7 +334,10 @@ impl Driver {
                         return Ok(was_connected);
                     }
                 },
-                text = self.texts.recv() => self.send_text(text.ok_or(HandleDropped)?)?,
+                command = self.commands.recv() => match command.ok_or(HandleDropped)? {
+                    Command::SendText(text) => self.send_text(text)?,
+                    Command::Call(call) => call(&mut self.radio, self.started_at.elapsed()),
+                },
                 () = sleep_until(until.map_or(next, |until| until.min(next))) => {}
             }
         }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use heliograph_mesh_wire::{Channel, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, Payload};
 
-use crate::node::SimNode;
+use crate::{RadioSimConfig, node::SimNode};
 
 /// The `transport` value of a packet received over LoRa.
 const TRANSPORT_LORA: i32 = 1;
@@ -30,7 +30,7 @@ pub(crate) fn downlink(envelope: &Bytes, gateway: &SimNode, channel: &Channel) -
     let is_accepted = match is_pki {
         true => {
             let [from, to] = [packet.sender(), packet.recipient()];
-            to == gateway.number || gateway.has_key_for(from) && gateway.has_key_for(to)
+            to == gateway.number || gateway.knows(from) && gateway.knows(to)
         }
         false => channel.decrypt(payload, packet.sender(), packet.id).is_ok(),
     };
@@ -48,7 +48,7 @@ pub(crate) fn with_rx_metadata(packet: Packet) -> Packet {
 pub(crate) fn uplink(
     packet: &Packet,
     gateway: NodeNum,
-    channel: &Channel,
+    config: &RadioSimConfig,
 ) -> Option<(String, Bytes)> {
     // Do not publish packets that came from MQTT, to avoid loops.
     if packet.via_mqtt {
@@ -59,8 +59,9 @@ pub(crate) fn uplink(
     let name = if is_pki {
         PKI_CHANNEL
     } else {
-        channel.decrypt(payload, packet.sender(), packet.id).ok()?;
-        channel.name()
+        let data = config.channel.decrypt(payload, packet.sender(), packet.id).ok()?;
+        let is_allowed = data.allows_mqtt() || config.is_server_private || packet.from == gateway.0;
+        is_allowed.then(|| config.channel.name())?
     };
     let [channel_id, gateway_id] = [name.to_owned(), gateway.to_string()];
     let envelope = Envelope { packet: Some(packet.clone()), channel_id, gateway_id };

@@ -4,6 +4,7 @@
 //! quirks.
 //!
 //! - `config`: simulator settings.
+//! - `action`: commands and faults, such as a restart or a new key.
 //! - `mqtt`: a byte-exact copy of the firmware's MQTT client behavior.
 //! - `client_api`: the stream API for an application that acts as the radio's MQTT proxy.
 //! - `link`: the trait that `mqtt` and `client_api` implement.
@@ -38,6 +39,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod action;
+#[cfg(test)]
+mod action_tests;
 mod client_api;
 #[cfg(test)]
 mod client_api_tests;
@@ -53,6 +57,7 @@ mod simulator;
 #[cfg(test)]
 mod simulator_tests;
 
+pub use action::{RadioAction, RoamingRadio};
 pub use config::{RadioSimConfig, RadioSimConfigError};
 pub use driver::{
     Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start,

@@ -31,6 +31,10 @@ pub(crate) trait Link: Send {
     /// Notifies the link that its socket has closed.
     fn on_disconnected(&mut self);
 
+    /// Discards everything that a radio loses when it restarts. Returns `true` if the restart closed
+    /// a connection.
+    fn on_restart(&mut self) -> bool;
+
     /// Buffers bytes read from the socket.
     fn handle_input(&mut self, bytes: &[u8]);
 

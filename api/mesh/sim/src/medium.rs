@@ -31,6 +31,11 @@ impl Medium {
         self.queue.push_back((sender, packet));
     }
 
+    /// Discards the packets that radio `sender` has queued.
+    pub(crate) fn cancel(&mut self, sender: usize) {
+        self.queue.retain(|(other, _)| *other != sender);
+    }
+
     /// Returns the next packet that has finished transmitting, with the index of its sender.
     pub(crate) fn receive(&mut self, now: Duration) -> Option<(usize, Packet)> {
         if self.deadline().is_none_or(|next_arrival_at| now < next_arrival_at) {

@@ -135,6 +135,13 @@ impl Link for MqttClient {
         self.is_ping_pending = false;
     }
 
+    fn on_restart(&mut self) -> bool {
+        let was_connected = self.state != State::Disconnected;
+        self.on_disconnected();
+        self.backlog.clear();
+        was_connected
+    }
+
     fn handle_input(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }

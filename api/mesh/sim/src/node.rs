@@ -18,6 +18,15 @@ const MAX_ATTEMPTS: u8 = 3;
 /// Interval between retransmissions. Covers the round trip of a text and its acknowledgment on a
 /// moderately busy channel.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// Interval between node info broadcasts.
+const NODE_INFO_INTERVAL: Duration = Duration::from_secs(3 * 60 * 60);
+/// Time after its last node info during which a radio neither requests node info nor responds to a
+/// request.
+const NODE_INFO_THROTTLE: Duration = Duration::from_secs(10 * 60);
+/// The shorter throttle that applies when a recipient reports that it lacks this radio's key.
+const URGENT_NODE_INFO_THROTTLE: Duration = Duration::from_secs(60);
+/// A radio ignores a node info request if the same node sent another request within this time.
+const REPEATED_REQUEST_WINDOW: Duration = Duration::from_secs(12 * 60 * 60);
 /// Packet priority of acknowledgments.
 const PRIORITY_ACK: i32 = 120;
 
@@ -47,8 +56,10 @@ impl From<SendTextError> for RoutingError {
 pub(crate) enum NodeEvent {
     /// The radio received the name of another mesh node that is new or was renamed.
     PeerDiscovered(NodeNum),
-    /// A direct or broadcast text arrived from this node.
+    /// A direct text arrived from this node.
     Text(NodeNum, String),
+    /// A text on the channel arrived from this node.
+    Broadcast(NodeNum, String),
     /// The recipient acknowledged a text sent by this radio.
     Delivered(NodeNum),
     /// A text was not delivered. Holds the routing error, or `None` if there was no response.
@@ -56,13 +67,29 @@ pub(crate) enum NodeEvent {
 }
 
 /// An entry in a radio's node database.
+#[derive(Clone)]
 struct Peer {
     number: NodeNum,
     name: String,
     key: Option<[u8; 32]>,
+    /// Whether the entry survives a restart.
+    is_saved: bool,
+    /// Time at which this node last requested the radio's node info.
+    last_request_at: Option<Duration>,
+}
+
+/// Where a radio is, relative to the mesh that simulates it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Location {
+    InRange,
+    /// The radio runs, but it neither hears nor reaches other radios.
+    OutOfRange,
+    /// Another mesh simulates the radio. This entry only keeps the radio's index reserved.
+    OtherMesh,
 }
 
 /// A sent packet that has not been acknowledged yet.
+#[derive(Clone)]
 struct Unacked {
     packet: Packet,
     /// If this packet is an acknowledgment, the sender and id of the packet that it acknowledges.
@@ -72,8 +99,13 @@ struct Unacked {
 }
 
 /// One simulated radio.
+#[derive(Clone)]
 pub(crate) struct SimNode {
     pub(crate) number: NodeNum,
+    pub(crate) location: Location,
+    pub(crate) is_ok_to_mqtt: bool,
+    next_broadcast_at: Duration,
+    last_node_info_at: Option<Duration>,
     key: SecretKey,
     user: User,
     channel: Channel,
@@ -100,10 +132,67 @@ impl SimNode {
         let short_name: String =
             last_word.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
         let user = User::new(number, name, &short_name, &key.public_key());
-        let (peers, seen, unacked) = Default::default();
-        let (events, to_app) = Default::default();
-        let rng = SeededRng::new(derive_secret(&run_seed, name));
-        Self { number, key, user, channel, peers, seen, unacked, rng, events, to_app }
+        Self {
+            number,
+            location: Location::InRange,
+            is_ok_to_mqtt: true,
+            next_broadcast_at: Duration::ZERO,
+            last_node_info_at: None,
+            key,
+            user,
+            channel,
+            peers: VecDeque::new(),
+            seen: VecDeque::new(),
+            unacked: Vec::new(),
+            rng: SeededRng::new(derive_secret(&run_seed, name)),
+            events: Vec::new(),
+            to_app: Vec::new(),
+        }
+    }
+
+    pub(crate) fn public_key(&self) -> [u8; 32] {
+        self.key.public_key()
+    }
+
+    /// Discards all state that the radio has not saved, and schedules a node info broadcast.
+    pub(crate) fn restart(&mut self, now: Duration) {
+        self.abandon_unacked();
+        self.seen.clear();
+        self.to_app.clear();
+        self.peers.retain(|peer| peer.is_saved);
+        self.peers.iter_mut().for_each(|peer| peer.last_request_at = None);
+        self.next_broadcast_at = now;
+    }
+
+    /// Stops all retransmissions, and reports the unacknowledged texts as failed.
+    pub(crate) fn abandon_unacked(&mut self) {
+        let texts = self.unacked.drain(..).filter(|entry| entry.ack_for.is_none());
+        self.events.extend(texts.map(|entry| NodeEvent::Failed(entry.packet.recipient(), None)));
+    }
+
+    /// Resets the radio's timers when it joins a mesh, because each mesh has its own clock.
+    pub(crate) fn join_mesh(&mut self, now: Duration) {
+        self.location = Location::InRange;
+        self.next_broadcast_at = now + NODE_INFO_INTERVAL;
+        self.last_node_info_at = None;
+        self.peers.iter_mut().for_each(|peer| peer.last_request_at = None);
+    }
+
+    pub(crate) fn change_key(&mut self) {
+        self.key = SecretKey::new(self.rng.next_secret());
+        self.user.public_key = self.key.public_key().to_vec().into();
+    }
+
+    /// Removes the nodes that match `is_forgotten` from the node database.
+    pub(crate) fn forget(&mut self, is_forgotten: impl Fn(NodeNum) -> bool) {
+        self.peers.retain(|peer| !is_forgotten(peer.number));
+    }
+
+    pub(crate) fn import_contact(&mut self, number: NodeNum, name: String, key: [u8; 32]) {
+        self.forget(|other| other == number);
+        self.peers.truncate(MAX_PEERS - 1);
+        let peer = Peer { number, name, key: Some(key), is_saved: true, last_request_at: None };
+        self.peers.push_front(peer);
     }
 
     /// Returns the name of a known peer.
@@ -111,9 +200,9 @@ impl SimNode {
         self.peer(number).map(|peer| peer.name.as_str())
     }
 
-    /// Returns `true` if this radio knows the public key of node `number`.
-    pub(crate) fn has_key_for(&self, number: NodeNum) -> bool {
-        number == self.number || self.peer(number).is_some_and(|peer| peer.key.is_some())
+    /// Returns `true` if this radio has the node info of node `number`.
+    pub(crate) fn knows(&self, number: NodeNum) -> bool {
+        number == self.number || self.peer(number).is_some()
     }
 
     fn peer(&self, number: NodeNum) -> Option<&Peer> {
@@ -121,9 +210,35 @@ impl SimNode {
     }
 
     /// Builds a node info packet that announces this radio's name and key.
-    pub(crate) fn node_info_packet(&mut self, to: NodeNum) -> Packet {
-        let data = Data::user(&self.user, false);
+    pub(crate) fn node_info_packet(
+        &mut self,
+        to: NodeNum,
+        want_response: bool,
+        now: Duration,
+    ) -> Packet {
+        self.last_node_info_at = Some(now);
+        let data = Data::user(&self.user, want_response);
         self.channel_packet(to, &data, false)
+    }
+
+    /// Returns `true` if the radio has sent no node info for the duration of `throttle`.
+    fn may_send_node_info(&self, throttle: Duration, now: Duration) -> bool {
+        self.last_node_info_at.is_none_or(|at| now >= at + throttle)
+    }
+
+    /// Returns the periodic node info broadcast if it is due.
+    pub(crate) fn periodic_broadcast(&mut self, now: Duration) -> Option<Packet> {
+        if self.location == Location::OtherMesh || now < self.next_broadcast_at {
+            return None;
+        }
+        self.next_broadcast_at = now + NODE_INFO_INTERVAL;
+        Some(self.node_info_packet(NodeNum::BROADCAST, false, now))
+    }
+
+    /// Returns `data` with the flag that reflects the radio's "OK to MQTT" setting.
+    fn with_mqtt_flag(&self, data: &Data) -> Data {
+        let bits = data.bitfield.unwrap_or(0) & !1 | u32::from(self.is_ok_to_mqtt);
+        Data { bitfield: Some(bits), ..data.clone() }
     }
 
     /// Builds an encrypted direct text and tracks it for retransmission.
@@ -149,8 +264,7 @@ impl SimNode {
             Some(Payload::Decoded(data)) => {
                 let (hops, want_ack) = (request.hop_limit, request.want_ack);
                 let outgoing = PacketBuilder::new(self.number, request.recipient(), id);
-                let data = Data { bitfield: Some(1), ..data.clone() };
-                self.pki_packet(PacketBuilder { hops, want_ack, ..outgoing }, &data, now)
+                self.pki_packet(PacketBuilder { hops, want_ack, ..outgoing }, data, now)
                     .map_err(Into::into)
             }
             _ => Err(RoutingError::BadRequest),
@@ -174,7 +288,8 @@ impl SimNode {
         let shared = key
             .and_then(|key| self.key.shared_key(&key).ok())
             .ok_or(SendTextError::UnknownRecipient)?;
-        let ciphertext = shared.encrypt(data, self.number, outgoing.id, self.rng.next_u32());
+        let data = self.with_mqtt_flag(data);
+        let ciphertext = shared.encrypt(&data, self.number, outgoing.id, self.rng.next_u32());
         let packet =
             outgoing.pki_envelope(ciphertext.into(), self.number).packet.unwrap_or_default();
         if packet.want_ack {
@@ -189,10 +304,12 @@ impl SimNode {
         self.to_app.push(Packet { id: self.rng.next_u32(), ..packet });
     }
 
-    fn channel_packet(&mut self, to: NodeNum, data: &Data, want_ack: bool) -> Packet {
+    /// Builds a packet that is encrypted with the channel key.
+    pub(crate) fn channel_packet(&mut self, to: NodeNum, data: &Data, want_ack: bool) -> Packet {
         let id = self.rng.next_u32();
         let outgoing = PacketBuilder { want_ack, ..PacketBuilder::new(self.number, to, id) };
-        let envelope = outgoing.channel_envelope(&self.channel, data, self.number);
+        let envelope =
+            outgoing.channel_envelope(&self.channel, &self.with_mqtt_flag(data), self.number);
         envelope.packet.unwrap_or_default()
     }
 
@@ -205,43 +322,82 @@ impl SimNode {
         });
     }
 
-    /// Handles a received packet and returns the reply to send, if any.
-    pub(crate) fn on_packet(&mut self, packet: &Packet, now: Duration) -> Option<Packet> {
+    /// Handles a received packet and returns the packets to send in response.
+    pub(crate) fn on_packet(&mut self, packet: &Packet, now: Duration) -> Vec<Packet> {
         let (from, is_for_self) = (packet.sender(), packet.recipient() == self.number);
-        if from == self.number || !is_for_self && packet.recipient() != NodeNum::BROADCAST {
-            return None;
-        }
-        let is_new = !self.seen.contains(&(from.0, packet.id));
-        if is_new {
-            self.seen.truncate(MAX_SEEN_PACKETS - 1);
-            self.seen.push_front((from.0, packet.id));
+        if from == self.number {
+            return Vec::new();
         }
         let wants_ack = is_for_self && packet.want_ack;
+        if self.seen.contains(&(from.0, packet.id)) {
+            // The firmware detects a duplicate before it decrypts. It therefore also acknowledges
+            // the duplicate of a packet that it could not read.
+            let ack = wants_ack.then(|| self.acknowledge(from, packet.id, now));
+            return ack.into_iter().collect();
+        }
+        self.seen.truncate(MAX_SEEN_PACKETS - 1);
+        self.seen.push_front((from.0, packet.id));
         let data = match self.decrypt(packet, is_for_self) {
             Ok(data) => data,
             Err(Some(error)) if wants_ack => {
-                return Some(self.channel_packet(from, &Data::routing(packet.id, error), false));
+                return vec![self.channel_packet(from, &Data::routing(packet.id, error), false)];
             }
-            Err(_) => return None,
+            Err(_) => return Vec::new(),
         };
-        if is_new {
-            let payload = Some(Payload::Decoded(data.clone()));
-            self.to_app.push(Packet { payload, ..packet.clone() });
+        // A radio also learns from node info that is addressed to other radios.
+        if let Some(user) = data.as_user() {
+            self.on_node_info(from, &user, !packet.via_mqtt);
         }
+        if !is_for_self && packet.recipient() != NodeNum::BROADCAST {
+            return Vec::new();
+        }
+        let payload = Some(Payload::Decoded(data.clone()));
+        self.to_app.push(Packet { payload, ..packet.clone() });
+        let mut responses = Vec::new();
         if let Some((id, error)) = data.as_routing() {
             self.on_routing_result(id, error);
             // If the sender asked for it, acknowledge this delivery report. Do not request an
             // acknowledgment in return, or the two radios would never stop.
-            return wants_ack.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
+            responses
+                .extend(wants_ack.then(|| self.channel_packet(from, &Data::ack(packet.id), false)));
+        } else if wants_ack {
+            responses.push(self.acknowledge(from, packet.id, now));
         }
-        if let Some(user) = data.as_user() {
-            self.on_node_info(from, &user);
-            return (is_new && data.want_response).then(|| self.node_info_packet(from));
+        if let Some(text) = data.as_text() {
+            let event = if is_for_self { NodeEvent::Text } else { NodeEvent::Broadcast };
+            self.events.push(event(from, text.to_owned()));
         }
-        if let Some(text) = data.as_text().filter(|_| is_new) {
-            self.events.push(NodeEvent::Text(from, text.to_owned()));
-        }
-        wants_ack.then(|| self.acknowledge(from, packet.id, now))
+        responses.extend(self.node_info_in_response(from, &data, now));
+        responses
+    }
+
+    /// Returns the node info that the radio sends after it has received `data`, if any.
+    ///
+    /// A radio responds to a request, asks an unknown sender for its node info, and sends its key
+    /// to a recipient that reports the key as unknown.
+    fn node_info_in_response(
+        &mut self,
+        from: NodeNum,
+        data: &Data,
+        now: Duration,
+    ) -> Option<Packet> {
+        let error = data.as_routing().map(|(_, error)| error);
+        let (throttle, want_response) = if error == Some(RoutingError::UnknownKey.into()) {
+            (URGENT_NODE_INFO_THROTTLE, false)
+        } else if !self.knows(from) {
+            (NODE_INFO_THROTTLE, true)
+        } else if data.want_response && data.as_user().is_some() {
+            let peer = self.peers.iter_mut().find(|peer| peer.number == from)?;
+            let previous = peer.last_request_at.replace(now);
+            if previous.is_some_and(|at| now < at + REPEATED_REQUEST_WINDOW) {
+                return None;
+            }
+            (NODE_INFO_THROTTLE, false)
+        } else {
+            return None;
+        };
+        self.may_send_node_info(throttle, now)
+            .then(|| self.node_info_packet(from, want_response, now))
     }
 
     /// Decrypts a packet. On failure, returns the routing error to send back, if any.
@@ -256,8 +412,9 @@ impl SimNode {
         }
         let key = self.peer(from).and_then(|peer| peer.key);
         let key = key.ok_or(Some(RoutingError::UnknownKey))?;
-        let shared = self.key.shared_key(&key).map_err(|_| Some(RoutingError::PkiFailed))?;
-        shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::PkiFailed))
+        // The firmware reports a packet for an old key of this radio like one on an unknown channel.
+        let shared = self.key.shared_key(&key).map_err(|_| Some(RoutingError::NoChannel))?;
+        shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::NoChannel))
     }
 
     /// Builds an acknowledgment for packet `id`. If an earlier acknowledgment for the same packet
@@ -289,7 +446,7 @@ impl SimNode {
 
     /// Stores the name and public key that another mesh node announced. Once a node's key is known,
     /// announcements with a different key are ignored.
-    fn on_node_info(&mut self, number: NodeNum, user: &User) {
+    fn on_node_info(&mut self, number: NodeNum, user: &User, is_saved: bool) {
         let key = user.public_key.as_ref().try_into().ok();
         let previous = self.peers.iter().position(|peer| peer.number == number);
         let previous = previous.and_then(|index| self.peers.remove(index));
@@ -299,11 +456,13 @@ impl SimNode {
         let is_new = previous.as_ref().is_none_or(|peer| peer.name != name);
         let peer = match previous {
             Some(peer) if is_key_mismatch => peer,
-            _ => {
+            previous => {
                 if is_new {
                     self.events.push(NodeEvent::PeerDiscovered(number));
                 }
-                Peer { number, name, key }
+                let is_saved = is_saved || previous.as_ref().is_some_and(|peer| peer.is_saved);
+                let last_request_at = previous.and_then(|peer| peer.last_request_at);
+                Peer { number, name, key, is_saved, last_request_at }
             }
         };
         self.peers.truncate(MAX_PEERS - 1);
@@ -329,9 +488,10 @@ impl SimNode {
         overdue.map(retry).collect()
     }
 
-    /// Returns the time at which [`SimNode::retransmit`] must next be called.
+    /// Returns the time of the next retransmission or periodic broadcast.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        self.unacked.iter().map(|entry| entry.retransmit_at).min()
+        let broadcast_at = (self.location != Location::OtherMesh).then_some(self.next_broadcast_at);
+        self.unacked.iter().map(|entry| entry.retransmit_at).chain(broadcast_at).min()
     }
 }
 

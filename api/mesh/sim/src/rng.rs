@@ -4,6 +4,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 /// A pseudorandom generator that hashes a secret seed and a counter with SHA-256.
+#[derive(Clone)]
 pub(crate) struct SeededRng {
     seed: Zeroizing<[u8; 32]>,
     counter: u64,
@@ -12,6 +13,12 @@ pub(crate) struct SeededRng {
 impl SeededRng {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
         Self { seed: Zeroizing::new(seed), counter: 0 }
+    }
+
+    /// Returns 32 bytes that are suitable for a secret key.
+    pub(crate) fn next_secret(&mut self) -> [u8; 32] {
+        self.counter += 1;
+        derive_secret(&self.seed, &format!("secret {}", self.counter))
     }
 
     pub(crate) fn next_u32(&mut self) -> u32 {

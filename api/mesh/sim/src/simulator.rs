@@ -11,17 +11,15 @@ use heliograph_mesh_wire::{
 };
 
 use crate::{
-    ConnectRejection, RadioSimConfig, RadioSimConfigError, SendTextError,
+    ConnectRejection, RadioAction, RadioSimConfig, RadioSimConfigError, RoamingRadio,
+    SendTextError,
     client_api::{ClientApi, EMPTY_QUEUE_STATUS},
     gateway,
     link::{Link, LinkEvent},
     medium::Medium,
     mqtt::MqttClient,
-    node::{NodeEvent, SimNode},
+    node::{Location, NodeEvent, SimNode},
 };
-
-/// Interval between node info broadcasts.
-const NODE_INFO_INTERVAL: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// The reason why a text was not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,8 +56,19 @@ pub enum RadioSimEvent {
         /// Name of the announced node.
         name: String,
     },
-    /// A simulated radio received a text.
+    /// A simulated radio received a direct text.
     Text {
+        /// Index of the simulated radio that received the text.
+        radio: usize,
+        /// Node number of the sender.
+        from: NodeNum,
+        /// Name of the sender, if known.
+        name: Option<String>,
+        /// Content of the text message.
+        text: String,
+    },
+    /// A simulated radio received a text on the channel.
+    Broadcast {
         /// Index of the simulated radio that received the text.
         radio: usize,
         /// Node number of the sender.
@@ -102,7 +111,6 @@ pub struct RadioSim {
     nodes: Vec<SimNode>,
     medium: Medium,
     link: Box<dyn Link>,
-    last_node_info_at: Option<Duration>,
     events: Vec<RadioSimEvent>,
 }
 
@@ -122,16 +130,27 @@ impl RadioSim {
         };
         let nodes: Vec<SimNode> = (0..config.nodes).map(node).collect();
         let link: Box<dyn Link> = match config.proxy_enabled {
-            true => Box::new(ClientApi::new(nodes[0].number, config.root_topic.clone())),
+            true => Box::new(ClientApi::new(
+                nodes[0].number,
+                config.root_topic.clone(),
+                config.is_serial,
+            )),
             false => Box::new(mqtt_client(&config, nodes[0].number)),
         };
-        let (medium, last_node_info_at, events) = Default::default();
-        Ok(Self { config, nodes, medium, link, last_node_info_at, events })
+        Ok(Self { config, nodes, medium: Medium::default(), link, events: Vec::new() })
     }
 
     /// Returns the node numbers of the simulated radios. The first is the gateway.
     pub fn node_numbers(&self) -> impl Iterator<Item = NodeNum> {
         self.nodes.iter().map(|node| node.number)
+    }
+
+    /// Returns the current public key of the radio with index `radio`.
+    ///
+    /// # Panics
+    /// Panics if there is no radio with that index.
+    pub fn public_key(&self, radio: usize) -> [u8; 32] {
+        self.nodes[radio].public_key()
     }
 
     /// Notifies the simulator that its socket has opened.
@@ -183,21 +202,94 @@ impl RadioSim {
         Ok(())
     }
 
+    /// Applies a command or a fault to the radio with index `radio`. After a restart of the gateway,
+    /// the caller must close the socket if it gets [`RadioSimEvent::Disconnected`].
+    ///
+    /// # Panics
+    /// Panics if there is no radio with that index, or if the radio has moved to another mesh.
+    pub fn apply(&mut self, radio: usize, action: RadioAction, now: Duration) {
+        let node = &mut self.nodes[radio];
+        assert!(node.location != Location::OtherMesh, "radio {radio} has moved to another mesh");
+        match action {
+            RadioAction::Restart => self.restart(radio, now),
+            RadioAction::ForgetNode(number) => node.forget(|other| other == number),
+            RadioAction::ForgetAllNodes => node.forget(|_| true),
+            RadioAction::ChangeKey => {
+                node.change_key();
+                node.forget(|_| true);
+                self.restart(radio, now);
+            }
+            RadioAction::LeaveCoverage => {
+                node.location = Location::OutOfRange;
+                self.medium.cancel(radio);
+            }
+            RadioAction::EnterCoverage => node.location = Location::InRange,
+            RadioAction::Announce => {
+                let packet = node.node_info_packet(NodeNum::BROADCAST, false, now);
+                self.transmit(radio, packet, now);
+            }
+            RadioAction::RequestNodeInfo(to) => {
+                let packet = node.node_info_packet(to, true, now);
+                self.transmit(radio, packet, now);
+            }
+            RadioAction::ImportContact { number, name, public_key } => {
+                node.import_contact(number, name, public_key);
+            }
+            RadioAction::SetOkToMqtt(is_on) => node.is_ok_to_mqtt = is_on,
+            RadioAction::Broadcast(data) => {
+                let packet = node.channel_packet(NodeNum::BROADCAST, &data, false);
+                self.transmit(radio, packet, now);
+            }
+        }
+    }
+
+    /// Takes a radio out of this mesh, for [`RadioSim::add_radio`] of another mesh. The radio's
+    /// unacknowledged texts fail. The indexes of the other radios do not change.
+    ///
+    /// # Panics
+    /// Panics if `radio` is the gateway or is not in this mesh.
+    pub fn remove_radio(&mut self, radio: usize) -> RoamingRadio {
+        assert!(radio != 0, "the gateway cannot move to another mesh");
+        assert!(self.nodes[radio].location != Location::OtherMesh, "radio {radio} has moved");
+        self.nodes[radio].abandon_unacked();
+        self.collect_events(radio);
+        self.medium.cancel(radio);
+        self.nodes[radio].location = Location::OtherMesh;
+        RoamingRadio(self.nodes[radio].clone())
+    }
+
+    /// Puts a radio from another mesh in range and returns its index. A radio that returns gets its
+    /// previous index. As with [`RadioAction::EnterCoverage`], the radio does not announce itself.
+    pub fn add_radio(&mut self, radio: RoamingRadio, now: Duration) -> usize {
+        let RoamingRadio(mut node) = radio;
+        node.join_mesh(now);
+        if let Some(index) = self.nodes.iter().position(|other| other.number == node.number) {
+            self.nodes[index] = node;
+            return index;
+        }
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    fn restart(&mut self, radio: usize, now: Duration) {
+        self.nodes[radio].restart(now);
+        self.medium.cancel(radio);
+        if radio == 0 && self.link.on_restart() {
+            self.events.push(RadioSimEvent::Disconnected);
+        }
+    }
+
     /// Returns the time at which [`RadioSim::tick`] must next be called if no input arrives.
     pub fn deadline(&self) -> Duration {
-        let node_info_at =
-            self.last_node_info_at.map_or(Duration::ZERO, |at| at + NODE_INFO_INTERVAL);
         let nodes = self.nodes.iter().filter_map(SimNode::deadline);
-        let others = nodes.chain(self.medium.deadline()).chain(self.link.deadline());
-        others.fold(node_info_at, Duration::min)
+        let deadlines = nodes.chain(self.medium.deadline()).chain(self.link.deadline());
+        deadlines.min().expect("the gateway always has a next broadcast")
     }
 
     /// Processes buffered input and all timers that are due at `now`.
     pub fn tick(&mut self, now: Duration) {
-        if self.last_node_info_at.is_none_or(|at| now >= at + NODE_INFO_INTERVAL) {
-            self.last_node_info_at = Some(now);
-            for radio in 0..self.nodes.len() {
-                let packet = self.nodes[radio].node_info_packet(NodeNum::BROADCAST);
+        for radio in 0..self.nodes.len() {
+            if let Some(packet) = self.nodes[radio].periodic_broadcast(now) {
                 self.transmit(radio, packet, now);
             }
         }
@@ -229,6 +321,9 @@ impl RadioSim {
         while let Some((sender, packet)) = self.medium.receive(now) {
             let packet = gateway::with_rx_metadata(packet);
             for radio in (0..self.nodes.len()).filter(|radio| *radio != sender) {
+                if self.nodes[radio].location != Location::InRange {
+                    continue;
+                }
                 if radio == 0 {
                     self.publish(&packet, now);
                 }
@@ -245,6 +340,7 @@ impl RadioSim {
     fn on_downlink(&mut self, packet: Packet, now: Duration) {
         self.deliver(0, &packet, now);
         if packet.recipient() != self.nodes[0].number
+            && self.nodes[0].location == Location::InRange
             && let Some(packet) = gateway::rebroadcast(packet)
         {
             self.medium.transmit(0, packet, now);
@@ -269,7 +365,7 @@ impl RadioSim {
         if packet.via_mqtt && self.config.ignores_mqtt {
             return;
         }
-        if let Some(reply) = self.nodes[radio].on_packet(packet, now) {
+        for reply in self.nodes[radio].on_packet(packet, now) {
             self.transmit(radio, reply, now);
         }
     }
@@ -278,12 +374,14 @@ impl RadioSim {
         if radio == 0 {
             self.publish(&packet, now);
         }
-        self.medium.transmit(radio, packet, now);
+        if self.nodes[radio].location == Location::InRange {
+            self.medium.transmit(radio, packet, now);
+        }
     }
 
     fn publish(&mut self, packet: &Packet, now: Duration) {
-        let (number, channel) = (self.nodes[0].number, &self.config.channel);
-        if let Some((channel, envelope)) = gateway::uplink(packet, number, channel) {
+        let number = self.nodes[0].number;
+        if let Some((channel, envelope)) = gateway::uplink(packet, number, &self.config) {
             let topic = format!("{}/2/e/{channel}/{number}", self.config.root_topic);
             self.link.publish(topic, envelope, now);
         }
@@ -306,6 +404,9 @@ impl RadioSim {
                 },
                 NodeEvent::Text(from, text) => {
                     RadioSimEvent::Text { radio, from, name: name(from), text }
+                }
+                NodeEvent::Broadcast(from, text) => {
+                    RadioSimEvent::Broadcast { radio, from, name: name(from), text }
                 }
                 NodeEvent::Delivered(to) => RadioSimEvent::Delivered { radio, to },
                 NodeEvent::Failed(to, error) => {

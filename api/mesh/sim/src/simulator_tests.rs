@@ -14,29 +14,32 @@ use tokio::{
 
 use crate::{RadioSim, RadioSimConfig, RadioSimEvent, Seed, TextFailure, start};
 
-const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 fn seed() -> Seed {
     Seed { identity: [7; 32], run: [8; 32] }
 }
 
-fn channel() -> Channel {
+pub(crate) fn channel() -> Channel {
     Channel::new("LongFast", &[1]).unwrap()
 }
 
 /// A test peer that plays both a web user and the MQTT server.
-struct WebUser {
-    radio: RadioSim,
-    key: SecretKey,
-    number: NodeNum,
-    now: Duration,
+pub(crate) struct WebUser {
+    pub(crate) radio: RadioSim,
+    pub(crate) key: SecretKey,
+    pub(crate) number: NodeNum,
+    pub(crate) now: Duration,
     last_id: u32,
 }
 
 impl WebUser {
-    fn new(nodes: usize) -> Self {
-        let mut radio =
-            RadioSim::new(RadioSimConfig { nodes, ..RadioSimConfig::default() }, &seed()).unwrap();
+    pub(crate) fn new(nodes: usize) -> Self {
+        Self::with_config(RadioSimConfig { nodes, ..RadioSimConfig::default() })
+    }
+
+    pub(crate) fn with_config(config: RadioSimConfig) -> Self {
+        let mut radio = RadioSim::new(config, &seed()).unwrap();
         let key = SecretKey::new([1; 32]);
         let number = NodeNum::from_public_key(&key.public_key());
         radio.on_connected(Duration::ZERO);
@@ -45,7 +48,7 @@ impl WebUser {
     }
 
     /// Advances simulated time and returns the envelopes that the gateway published.
-    fn advance(&mut self, duration: Duration) -> Vec<Envelope> {
+    pub(crate) fn advance(&mut self, duration: Duration) -> Vec<Envelope> {
         let end = self.now + duration;
         let mut written = Vec::new();
         loop {
@@ -68,12 +71,12 @@ impl WebUser {
         parse_publishes(&written)
     }
 
-    fn outgoing(&mut self, to: NodeNum) -> PacketBuilder {
+    pub(crate) fn outgoing(&mut self, to: NodeNum) -> PacketBuilder {
         self.last_id += 1;
         PacketBuilder { want_ack: true, ..PacketBuilder::new(self.number, to, self.last_id) }
     }
 
-    fn publish(&mut self, envelope: &Envelope) {
+    pub(crate) fn publish(&mut self, envelope: &Envelope) {
         let payload = envelope.to_bytes();
         let topic = b"\x00\x01t\x00\x09";
         let length = topic.len() + payload.len();
@@ -81,14 +84,14 @@ impl WebUser {
         self.radio.handle_input(&[&header[..], topic, &payload].concat());
     }
 
-    fn send_node_info(&mut self) {
+    pub(crate) fn send_node_info(&mut self) {
         let user = User::new(self.number, "alice [web]", "ali", &self.key.public_key());
         let outgoing = self.outgoing(NodeNum::BROADCAST);
         let data = Data::user(&user, false);
         self.publish(&outgoing.channel_envelope(&channel(), &data, self.number));
     }
 
-    fn send_text(&mut self, to: NodeNum, to_key: &[u8; 32], text: &str) -> u32 {
+    pub(crate) fn send_text(&mut self, to: NodeNum, to_key: &[u8; 32], text: &str) -> u32 {
         let outgoing = self.outgoing(to);
         let shared = self.key.shared_key(to_key).unwrap();
         let ciphertext = shared.encrypt(&Data::text(text), self.number, outgoing.id, 5);
@@ -122,14 +125,14 @@ fn parse_publishes(mut bytes: &[u8]) -> Vec<Envelope> {
     envelopes
 }
 
-fn decrypt_envelope(envelope: &Envelope) -> (Packet, Data) {
+pub(crate) fn decrypt_envelope(envelope: &Envelope) -> (Packet, Data) {
     let packet = envelope.packet.clone().unwrap();
     let data = channel().decrypt(packet.encrypted().unwrap(), packet.sender(), packet.id).unwrap();
     (packet, data)
 }
 
 /// Returns the node numbers and public keys announced in `envelopes`.
-fn announced_keys(envelopes: &[Envelope]) -> Vec<(NodeNum, [u8; 32])> {
+pub(crate) fn announced_keys(envelopes: &[Envelope]) -> Vec<(NodeNum, [u8; 32])> {
     let users = envelopes.iter().filter_map(|envelope| decrypt_envelope(envelope).1.as_user());
     users
         .map(|user| (user.id.parse().unwrap(), user.public_key.as_ref().try_into().unwrap()))
