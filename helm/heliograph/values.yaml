@@ -147,6 +147,8 @@ mesh:
   maxHops: 7
   # Words that web users may not use in their names or in unencrypted messages.
   blockedWords: []
+  # Whether to also reject a built-in list of spam phrases, link shorteners and insults.
+  spamFilter: true
   # Subscription plans for web users. The first plan is the default. Each plan can limit the monthly
   # messages to radios (`messages`) and from radios (`answers`). Example:
   # [{ name: free, messages: 5, answers: 5 }, { name: basic, messages: 50, price: "4.99" }]. For all

@@ -167,6 +167,7 @@ fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
     mesh.networks.clone_from(&section.allowed_private_networks);
     mesh.max_hops = section.max_hops;
     mesh.blocked_words.clone_from(&section.blocked_words);
+    mesh.spam_filter = section.spam_filter;
     mesh.plans.clone_from(&section.plans);
     mesh.issuers = section.issuers.iter().map(load_issuer).collect::<Result<_, _>>()?;
     mesh.contact = push_contact(config);

@@ -38,6 +38,8 @@ pub struct MeshConfig {
     /// Words that are rejected in plaintext messages and web user names. Encrypted messages cannot
     /// be checked.
     pub blocked_words: Vec<String>,
+    /// Whether a built-in list of spam phrases and insults is rejected like the blocked words.
+    pub spam_filter: bool,
     /// The available plans. If empty, accounts have no quotas.
     pub plans: Vec<Plan>,
     /// The payment server. If `None`, plans cannot be bought.
@@ -61,6 +63,7 @@ impl MeshConfig {
             public_url: None,
             max_hops: MAX_HOPS,
             blocked_words: Vec::new(),
+            spam_filter: true,
             plans: Vec::new(),
             billing: None,
             request_timeout: Duration::from_secs(10),

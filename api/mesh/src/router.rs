@@ -68,7 +68,7 @@ impl HttpServices {
             Arc::new(ExternalIssuers::new(&config.issuers, egress.clone().with_trusted_permits()));
         let auth = Arc::new(TokenAuthenticator::new(cluster.clone(), external_issuers.clone()));
         let resolver = Arc::new(AccountResolver { cluster: cluster.clone(), external_issuers });
-        let word_filter = WordFilter(config.blocked_words.clone());
+        let word_filter = WordFilter::new(&config.blocked_words, config.spam_filter);
         Self {
             sign_in: Arc::new(SignInService::new(
                 cluster.clone(),

@@ -143,6 +143,7 @@ data:
     allowed-private-networks = {{ toJson .Values.mesh.allowedPrivateNetworks }}
     max-hops = {{ int .Values.mesh.maxHops }}
     blocked-words = {{ toJson .Values.mesh.blockedWords }}
+    spam-filter = {{ toJson .Values.mesh.spamFilter }}
 
     [mesh.billing]
     {{- with .Values.mesh.billing.url }}

@@ -40,6 +40,10 @@ pub(crate) struct MeshSection {
     /// unencrypted messages from web users to radios.
     #[schemars(extend("x-renamed-from" = "mesh.refused-words"))]
     pub(crate) blocked_words: Vec<String>,
+    /// Whether to reject common spam phrases, link shorteners and insults in the names and
+    /// unencrypted messages of Meshtastic web users. `mesh.blocked-words` applies in either case.
+    #[default(true)]
+    pub(crate) spam_filter: bool,
     /// The subscription plans and their limits. Must be the same on every node.
     pub(crate) plans: Vec<Plan>,
     /// The external identity providers whose tokens authenticate Meshtastic web users. Must be the

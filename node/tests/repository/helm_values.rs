@@ -154,6 +154,7 @@ fn rendered_config_passes_serve_check() {
         ("/mesh/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
         ("/mesh/maxHops", json!(3)),
         ("/mesh/blockedWords", json!(["casino"])),
+        ("/mesh/spamFilter", json!(false)),
         ("/mesh/billing/url", json!("https://pay.example.org")),
         ("/mesh/billing/secretName", json!("btcpay")),
         ("/mosaic/enabled", json!(true)),

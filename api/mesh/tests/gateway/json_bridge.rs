@@ -137,6 +137,9 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
     let (_, problem) =
         alice.user.request("POST", "messages", text_request("c", "To the Casino!")).await;
     assert_eq!(problem["code"], "text_blocked");
+    let (_, problem) =
+        alice.user.request("POST", "messages", text_request("s", "FREE B1TC0IN")).await;
+    assert_eq!(problem["code"], "text_blocked", "the spam filter should be on by default");
     let name =
         json!({ "public_key": STANDARD.encode(alice.key.public_key()), "name": "CASINO 24" });
     let (_, problem) = alice.user.request("PUT", "account/node", name).await;
