@@ -3,11 +3,20 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_mesh_wire::{Channel, MAX_HOPS};
+use heliograph_mesh_wire::{MAX_HOPS, PKI_CHANNEL};
 use heliograph_server::{Security, Subnet};
 use http::Uri;
 
-use crate::{auth::ExternalIssuer, billing::BillingConfig, plans::Plan};
+use crate::{
+    auth::ExternalIssuer,
+    billing::BillingConfig,
+    channel_catalog::{ChannelCatalog, ChannelConfig, ServedChannel},
+    gateways::airtime,
+    plans::Plan,
+};
+
+/// Maximum length of a channel name. The firmware stores 12 bytes, including a terminator.
+const MAX_CHANNEL_NAME_BYTES: usize = 11;
 
 /// Configuration of the mesh frontend on one cluster node.
 #[derive(Clone, Debug)]
@@ -22,6 +31,9 @@ pub struct MeshConfig {
     /// The channel key in Base64, as radios display it. It is used only to read acknowledgments,
     /// node info and positions.
     pub channel_key: String,
+    /// All channels that the cluster serves. If not empty, the list replaces `channel` and
+    /// `channel_key`.
+    pub channels: Vec<ChannelConfig>,
     /// Networks from which gateways can connect without a password.
     pub trusted_networks: Vec<Subnet>,
     /// Private networks in which webhook endpoints, push services and token issuers are allowed.
@@ -56,6 +68,7 @@ impl MeshConfig {
             security: Security::Plaintext,
             channel: "LongFast".into(),
             channel_key: "AQ==".into(),
+            channels: Vec::new(),
             trusted_networks: Vec::new(),
             networks: Vec::new(),
             contact: None,
@@ -85,25 +98,142 @@ impl MeshConfig {
         if names.len() < self.plans.len() { Err(MeshConfigError::DuplicatePlan) } else { Ok(()) }
     }
 
-    pub(crate) fn parse_channel(&self) -> Result<Channel, MeshConfigError> {
-        let key = STANDARD
-            .decode(self.channel_key.trim())
-            .map_err(|_| MeshConfigError::InvalidChannelKey)?;
-        Channel::new(&self.channel, &key).map_err(|_| MeshConfigError::InvalidChannelKey)
+    pub(crate) fn parse_channels(&self) -> Result<ChannelCatalog, MeshConfigError> {
+        if self.channels.is_empty() {
+            let single = parse_channel(&ChannelConfig::new(&self.channel, &self.channel_key));
+            return Ok(ChannelCatalog(vec![single.ok_or(MeshConfigError::InvalidChannelKey)?]));
+        }
+        let mut catalog = ChannelCatalog(Vec::new());
+        for config in &self.channels {
+            let served = validate_channel(config, &catalog).map_err(|problem| {
+                MeshConfigError::InvalidChannel { id: config.id.clone(), problem }
+            })?;
+            catalog.0.push(served);
+        }
+        Ok(catalog)
     }
 }
 
-/// An invalid value in the mesh configuration.
+/// Decodes a channel's key. Returns `None` if the key is invalid.
+fn parse_channel(config: &ChannelConfig) -> Option<ServedChannel> {
+    ServedChannel::new(config.clone(), &STANDARD.decode(config.key.trim()).ok()?).ok()
+}
+
+/// Checks one entry of the channel list. `earlier` holds the entries before it.
+fn validate_channel(
+    config: &ChannelConfig,
+    earlier: &ChannelCatalog,
+) -> Result<ServedChannel, ChannelProblem> {
+    let served = parse_channel(config).ok_or(ChannelProblem::Key)?;
+    let name = &config.name;
+    if !(1..=MAX_CHANNEL_NAME_BYTES).contains(&name.len()) || name == PKI_CHANNEL {
+        Err(ChannelProblem::Name)
+    } else if name.contains(['+', '#']) {
+        Err(ChannelProblem::WildcardInName)
+    } else if config.modem_preset.as_deref().is_some_and(|name| !airtime::is_modem_preset(name)) {
+        Err(ChannelProblem::ModemPreset)
+    } else if earlier.get(served.number).is_some() {
+        Err(ChannelProblem::Duplicate)
+    } else if config.id.is_empty() || earlier.0.iter().any(|other| other.config.id == config.id) {
+        Err(ChannelProblem::Id)
+    } else {
+        Ok(served)
+    }
+}
+
+/// The reason why an entry of the channel list is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChannelProblem {
+    /// The key is not valid Base64 or is too long.
+    #[error("the key must be Base64 of at most 32 bytes, as radios display it")]
+    Key,
+    /// No radio can have a channel with this name.
+    #[error(
+        "the `name` must have 1 to {MAX_CHANNEL_NAME_BYTES} bytes and must not be `PKI`. If the \
+         name is empty on the radios, use the name of their modem preset, such as `LongFast`"
+    )]
+    Name,
+    /// The name cannot be part of an MQTT topic.
+    #[error("MQTT does not allow `+` or `#` in a channel name. Rename the channel on the radios")]
+    WildcardInName,
+    /// The modem preset is unknown.
+    #[error("the `modem-preset` must be a Meshtastic preset, such as `LongFast` or `MediumFast`")]
+    ModemPreset,
+    /// An earlier entry has the same name and key.
+    #[error("another channel has the same name and key. Remove one of them")]
+    Duplicate,
+    /// The id is empty, or an earlier entry has the same id.
+    #[error("the id is empty or used by another channel. Give the channel its own `id`")]
+    Id,
+}
+
+/// An invalid value in the mesh configuration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MeshConfigError {
     /// The channel key is not valid Base64 or is too long.
     #[error("the channel key must be Base64 of at most 32 bytes, as radios display it")]
     InvalidChannelKey,
+    /// An entry of the channel list is invalid.
+    #[error("channel `{id}`: {problem}")]
+    InvalidChannel {
+        /// The id of the channel.
+        id: String,
+        /// What is wrong with the channel.
+        problem: ChannelProblem,
+    },
     /// A plan's price is not a positive amount.
     #[error("a plan's `price` must be an amount above 0, like \"4.99\"")]
     InvalidPrice,
     /// Two plans have the same name.
     #[error("two plans have the same `name`")]
     DuplicatePlan,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problem_with(second: ChannelConfig) -> Option<ChannelProblem> {
+        let channels = vec![ChannelConfig::new("LongFast", "AQ=="), second];
+        let config = MeshConfig { channels, ..MeshConfig::new(([127, 0, 0, 1], 0).into()) };
+        match config.parse_channels() {
+            Err(MeshConfigError::InvalidChannel { problem, .. }) => Some(problem),
+            other => other.map(|_| None).unwrap(),
+        }
+    }
+
+    #[test]
+    fn invalid_channel_list_is_rejected() {
+        let new = ChannelConfig::new;
+        let preset = |name: &str| Some(name.to_owned());
+        for (second, expected) in [
+            (new("MediumFast", "AQ=="), None),
+            (ChannelConfig { id: "club".into(), ..new("LongFast", "Ag==") }, None),
+            (ChannelConfig { modem_preset: preset("ShortFast"), ..new("Hikers", "AQ==") }, None),
+            (new("LongFast", "Ag=="), Some(ChannelProblem::Id)),
+            (new("LongFast", "AQ=="), Some(ChannelProblem::Duplicate)),
+            (new("Hikers", "?"), Some(ChannelProblem::Key)),
+            (new("", "AQ=="), Some(ChannelProblem::Name)),
+            (new("PKI", "AQ=="), Some(ChannelProblem::Name)),
+            (new("TwelveLetter", "AQ=="), Some(ChannelProblem::Name)),
+            (
+                ChannelConfig { modem_preset: preset("Fast"), ..new("Hikers", "AQ==") },
+                Some(ChannelProblem::ModemPreset),
+            ),
+        ] {
+            assert_eq!(problem_with(second.clone()), expected, "{second:?}");
+        }
+    }
+
+    /// A channel named `Channel#1` silently fails to work over MQTT:
+    /// <https://github.com/meshtastic/meshtastic/pull/2002>
+    #[test]
+    fn channel_name_with_mqtt_wildcard_is_rejected() {
+        for name in ["Channel#1", "A+B"] {
+            let problem = problem_with(ChannelConfig::new(name, "AQ=="));
+            assert_eq!(problem, Some(ChannelProblem::WildcardInName));
+        }
+    }
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_egress::{EgressClient, EgressPolicy};
-use heliograph_mesh_wire::Channel;
 use heliograph_push::PushClient;
 use heliograph_server::{Frontend, FrontendContext, Port, ServerBuilder, Subnet};
 
 use crate::{
     accounts, billing,
+    channel_catalog::ChannelCatalog,
     cluster::ClusterClient,
     config::{MeshConfig, MeshConfigError},
     gateway_link::GatewayAuthenticator,
@@ -28,18 +28,18 @@ use crate::{
 
 /// The mesh frontend with a validated configuration, ready to be registered with a server.
 #[derive(Debug)]
-pub struct MeshFrontend(MeshConfig, Channel);
+pub struct MeshFrontend(MeshConfig, Arc<ChannelCatalog>);
 
 impl MeshFrontend {
     /// Creates the mesh frontend from `config`.
     ///
     /// # Errors
-    /// Returns a [`MeshConfigError`] if the channel key or a plan's price is invalid, or if two
+    /// Returns a [`MeshConfigError`] if a channel or a plan's price is invalid, or if two
     /// plans have the same name.
     pub fn new(config: MeshConfig) -> Result<Self, MeshConfigError> {
-        let channel = config.parse_channel()?;
+        let channels = Arc::new(config.parse_channels()?);
         config.validate_plans()?;
-        Ok(Self(config, channel))
+        Ok(Self(config, channels))
     }
 }
 
@@ -55,7 +55,7 @@ impl Frontend for MeshFrontend {
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.limit_cpu();
         builder.register_metrics(metrics::METRICS);
-        let Self(config, channel) = *self;
+        let Self(config, channels) = *self;
         let (listen, security) = (config.listen, config.security.clone());
         let plaintext_networks =
             Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
@@ -99,7 +99,7 @@ impl Frontend for MeshFrontend {
         let service_node = Arc::new(ServiceNode::new(cluster.clone()));
         let registry = SessionRegistry::new(Arc::new(GatewayAuthenticator::new(
             cluster,
-            Arc::new(channel),
+            channels,
             plans,
             push,
             service_node,

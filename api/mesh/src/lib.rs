@@ -48,12 +48,14 @@
 //! - `mqtt`: the MQTT endpoint.
 //! - `packets`: decoding and construction of Meshtastic packets.
 //! - `model`: the stored rows and entity messages that the domains share.
+//! - `channel_catalog`: the channels that the cluster serves.
 //! - `cluster`, `lease`, `request`, `word_filter`, `codes`, `metrics`: small shared helpers.
 
 mod accounts;
 mod auth;
 mod billing;
 mod blocks;
+mod channel_catalog;
 mod cluster;
 pub mod codes;
 mod config;
@@ -84,7 +86,8 @@ mod word_filter;
 
 pub use auth::{ExternalIssuer, IssuerKeys};
 pub use billing::BillingConfig;
-pub use config::{MeshConfig, MeshConfigError};
+pub use channel_catalog::{ChannelConfig, WebAccess};
+pub use config::{ChannelProblem, MeshConfig, MeshConfigError};
 pub use frontend::{MeshFrontend, entity_handlers};
 pub use metrics::LONG_DURATION_HISTOGRAMS;
 pub use plans::Plan;

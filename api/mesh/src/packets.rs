@@ -1,6 +1,6 @@
 //! Decodes packets received from gateways and builds packets for gateways to transmit.
 //!
-//! Decoding uses only the channel key, so end-to-end encrypted payloads stay opaque.
+//! Decoding uses only the channel keys, so end-to-end encrypted payloads stay opaque.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -9,10 +9,13 @@ use heliograph_mesh_wire::{
     Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User, plaintext,
 };
 
-use crate::model::{
-    gateway::TransmitJob,
-    message::{PacketContent, RxMetadata},
-    node::{GeoPosition, NodeUser, SenderInfo},
+use crate::{
+    channel_catalog::{ChannelCatalog, ChannelNumber},
+    model::{
+        gateway::TransmitJob,
+        message::{PacketContent, RxMetadata},
+        node::{GeoPosition, NodeUser, SenderInfo},
+    },
 };
 
 /// Maximum length of a name that no radio truncates.
@@ -50,6 +53,8 @@ pub(crate) struct Uplink {
     pub(crate) wants_ack: bool,
     /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
+    /// The channel whose key decrypted the packet, if any.
+    pub(crate) channel: Option<ChannelNumber>,
     /// The decoded payload.
     pub(crate) payload: UplinkPayload,
 }
@@ -57,7 +62,11 @@ pub(crate) struct Uplink {
 impl Uplink {
     /// Decodes an MQTT message (an envelope) in which `gateway` reports a mesh packet. Returns
     /// `None` if the envelope is invalid, or if the packet had already passed through MQTT before.
-    pub(crate) fn decode(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
+    pub(crate) fn decode(
+        envelope: &Bytes,
+        gateway: u32,
+        channels: &ChannelCatalog,
+    ) -> Option<Self> {
         let envelope = Envelope::parse(envelope).ok()?;
         let packet = envelope.packet?;
         if packet.via_mqtt || !packet.sender().is_unicast() {
@@ -69,13 +78,15 @@ impl Uplink {
             rssi: packet.rx_rssi,
             snr: packet.rx_snr,
         };
-        let payload = match envelope.channel_id.as_str() {
-            PKI_CHANNEL => decode_pki_packet(&packet),
-            name if name == channel.name() => decode_channel_packet(&packet, gateway, channel),
-            _ => UplinkPayload::Other,
+        let decrypted = channels.decrypt(&envelope.channel_id, &packet);
+        let payload = match &decrypted {
+            Some((_, data)) => decode_channel_packet(&packet, gateway, data),
+            None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
+            None => UplinkPayload::Other,
         };
+        let channel = decrypted.map(|(served, _)| served.number);
         let Packet { from, to, id, want_ack, .. } = packet;
-        Some(Self { from, to, packet_id: id, wants_ack: want_ack, rx, payload })
+        Some(Self { from, to, packet_id: id, wants_ack: want_ack, rx, channel, payload })
     }
 }
 
@@ -85,11 +96,7 @@ fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
     })
 }
 
-fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> UplinkPayload {
-    let data = packet
-        .encrypted()
-        .and_then(|payload| channel.decrypt(payload, packet.sender(), packet.id).ok());
-    let Some(data) = data else { return UplinkPayload::Other };
+fn decode_channel_packet(packet: &Packet, gateway: u32, data: &Data) -> UplinkPayload {
     if let Some((packet, error)) = data.as_routing() {
         return UplinkPayload::RoutingStatus(packet, u32::try_from(error).unwrap_or(u32::MAX));
     }
@@ -238,7 +245,10 @@ mod tests {
             let data = Data { bitfield, ..Data::user(&user, false) };
             let outgoing = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 5);
             let envelope = outgoing.channel_envelope(&channel, &data, NodeNum(gateway)).to_bytes();
-            match Uplink::decode(&envelope, gateway, &channel).unwrap().payload {
+            match Uplink::decode(&envelope, gateway, &ChannelCatalog::factory_default())
+                .unwrap()
+                .payload
+            {
                 UplinkPayload::NodeInfo(user) => (user.is_public(), user.long_name, user.key),
                 payload => panic!("{payload:?}"),
             }
@@ -255,8 +265,7 @@ mod tests {
         let mut envelope = outgoing.pki_envelope(vec![1; 20].into(), NodeNum(9));
         let packet = envelope.packet.as_mut().unwrap();
         (packet.hop_start, packet.hop_limit, packet.rx_rssi, packet.rx_snr) = (5, 3, -71, 6.25);
-        let uplink =
-            Uplink::decode(&envelope.to_bytes(), 9, &Channel::new("LongFast", &[1]).unwrap());
+        let uplink = Uplink::decode(&envelope.to_bytes(), 9, &ChannelCatalog::factory_default());
         assert_eq!(uplink.unwrap().rx, RxMetadata { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
     }
 

@@ -111,7 +111,11 @@ impl HttpServices {
                 host: config.public_host(),
                 port: config.listen.port(),
                 uses_tls: !matches!(config.security, Security::Plaintext),
-                channel_name: config.channel.clone(),
+                channel_name: config
+                    .channels
+                    .first()
+                    .map_or(&config.channel, |first| &first.name)
+                    .clone(),
             }),
             cluster: cluster.clone(),
             auth,

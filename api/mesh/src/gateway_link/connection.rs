@@ -8,7 +8,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::entities::{EntityWatch, Transaction};
-use heliograph_mesh_wire::Channel;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -17,12 +16,13 @@ use tokio::{
 };
 
 use super::{
+    channels::GatewayChannels,
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
     uplink::UplinkHandler,
 };
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    gateways::jobs_and_neighbors,
+    gateways::jobs_and_neighbors::{self, TransmitSchedule},
     metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
     model::gateway::{PasswordHash, gateway_entity},
     mqtt::{Downlink, GatewayLink, GatewayPublish, TopicFilters},
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct ConnectedGateway {
     number: u32,
     cluster: Arc<ClusterClient>,
-    channel: Arc<Channel>,
+    channels: GatewayChannels,
     service_node: Arc<ServiceNode>,
     uplink: UplinkHandler,
     /// Hash of the password used at login, kept to detect revocation. `None` on trusted networks.
@@ -96,6 +96,7 @@ impl GatewayLink for ConnectedGateway {
 
     fn on_filters_changed(&self, filters: TopicFilters) {
         self.uplink.set_supports_text(filters.accepts_text());
+        self.channels.set_filters(filters.clone());
         self.scheduler.lock().set_filters(filters);
         self.wakeup.notify_one();
     }
@@ -122,7 +123,7 @@ impl GatewayLink for ConnectedGateway {
                 let next = || {
                     self.scheduler
                         .lock()
-                        .next_action(&self.channel, (Instant::now(), self.cluster.now_ms()))
+                        .next_action(&self.channels, (Instant::now(), self.cluster.now_ms()))
                 };
                 let mut timer: BoxFuture<'_, ()> = match next() {
                     SchedulerAction::Send(downlink) => return downlink,
@@ -188,13 +189,13 @@ impl ConnectedGateway {
         watch: EntityWatch,
         uplink: UplinkHandler,
         cluster: Arc<ClusterClient>,
-        channel: Arc<Channel>,
+        channels: GatewayChannels,
         service_node: Arc<ServiceNode>,
     ) -> Self {
         Self {
             number,
             cluster,
-            channel,
+            channels,
             service_node,
             uplink,
             password_hash,
@@ -217,17 +218,25 @@ impl ConnectedGateway {
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()
             || self.scheduler.lock().has_service_announcement()
-            || schedule.announced.contains(&self.service_node.number().await?);
+            || self.is_announced_for_all_jobs(self.service_node.number().await?, &schedule);
         let service =
             if is_announced { None } else { Some(self.service_node.announcement().await?) };
         self.scheduler.lock().set_schedule(schedule, service);
         Ok(())
     }
 
+    /// Returns `true` if `sender` is announced on the channels of all radios in `schedule`.
+    fn is_announced_for_all_jobs(&self, sender: u32, schedule: &TransmitSchedule) -> bool {
+        let mut channels = schedule.jobs.iter().map(|(_, job)| self.channels.for_radio(job.to));
+        schedule.announced.contains(&sender)
+            && !channels.any(|channel| self.channels.lacks_announcement(sender, channel))
+    }
+
     async fn on_envelope(&self, envelope: &Bytes) -> Result<(), ClusterError> {
-        let Some(uplink) = Uplink::decode(envelope, self.number, &self.channel) else {
+        let Some(uplink) = Uplink::decode(envelope, self.number, self.channels.catalog()) else {
             return Ok(());
         };
+        self.channels.learn(&uplink);
         let kind = match uplink.payload {
             UplinkPayload::NodeInfo(_) => "name",
             UplinkPayload::RoutingStatus(..) => "outcome",
@@ -238,7 +247,8 @@ impl ConnectedGateway {
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
         if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
-            let ack = packets::ack_envelope((to, ack_id), (from, packet_id), &self.channel);
+            let channel = &self.channels.for_radio(from).channel;
+            let ack = packets::ack_envelope((to, ack_id), (from, packet_id), channel);
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
         }

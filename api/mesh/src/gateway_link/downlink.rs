@@ -7,10 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_mesh_wire::{Channel, Envelope};
+use heliograph_mesh_wire::Envelope;
 use metrics::histogram;
 use tokio::time::Instant;
 
+use super::channels::GatewayChannels;
 use crate::{
     gateways::{
         airtime::AirtimeModel,
@@ -157,14 +158,15 @@ impl DownlinkScheduler {
     /// wait while the hourly airtime budget is exhausted.
     pub(super) fn next_action(
         &mut self,
-        channel: &Channel,
+        channels: &GatewayChannels,
         (now, now_ms): (Instant, u64),
     ) -> SchedulerAction {
         if self.in_flight.len() >= MAX_IN_FLIGHT {
             return SchedulerAction::Idle;
         }
-        let accepts_encrypted = self.filters.accepts_encrypted(channel.name());
-        let model = AirtimeModel::new(self.filters.root(), channel.name());
+        let primary = channels.primary();
+        let accepts_encrypted = self.filters.accepts_encrypted(primary.channel.name());
+        let model = AirtimeModel::new(self.filters.root(), primary.modem_preset());
         let airtime_log = &self.schedule.airtime_log;
         let available_at_ms = airtime_log.available_at_ms(now_ms, model.budget);
         // Messages may use only `model.budget`, which is half of the legal limit on transmit time.
@@ -189,7 +191,7 @@ impl DownlinkScheduler {
         }
         let (kind, packet) = match (self.acks.pop_front(), job) {
             (Some(ack), _) => (DownlinkKind::Ack, to_outbound_packet(&ack)),
-            (None, Some((key, job))) => self.start_job(key, &job, channel),
+            (None, Some((key, job))) => self.start_job(key, &job, channels),
             (None, None) => return SchedulerAction::Idle,
         };
         let mut airtime = model.time_on_air(packet.on_air_bytes);
@@ -226,16 +228,22 @@ impl DownlinkScheduler {
         &mut self,
         key: Bytes,
         job: &TransmitJob,
-        channel: &Channel,
+        channels: &GatewayChannels,
     ) -> (DownlinkKind, OutboundPacket) {
         if job.content.is_encrypted {
-            let is_announced = self.schedule.announced.contains(&job.sender.number);
-            let service_sender = self.service_sender.take().map(|service_sender| *service_sender);
-            let unannounced =
-                service_sender.or_else(|| (!is_announced).then(|| job.sender.clone()));
+            let (served, announced) = (channels.for_radio(job.to), &self.schedule.announced);
+            let is_unannounced = |sender: &SenderInfo| {
+                !announced.contains(&sender.number)
+                    || channels.lacks_announcement(sender.number, served)
+            };
+            let service_sender = self.service_sender.take_if(|sender| is_unannounced(sender));
+            let unannounced = service_sender
+                .map(|sender| *sender)
+                .or_else(|| is_unannounced(&job.sender).then(|| job.sender.clone()));
             if let Some(unannounced) = unannounced {
+                channels.record_announcement(unannounced.number, served, announced);
                 self.schedule.announced.push(unannounced.number);
-                let announcement = packets::announcement_envelope(&unannounced, channel);
+                let announcement = packets::announcement_envelope(&unannounced, &served.channel);
                 return (
                     DownlinkKind::Announcement(unannounced.number),
                     to_outbound_packet(&announcement),
@@ -279,7 +287,7 @@ fn to_outbound_packet(envelope: &Envelope) -> OutboundPacket {
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::entities::{Transaction, TxnError};
-    use heliograph_mesh_wire::{Data, NodeNum, PacketBuilder};
+    use heliograph_mesh_wire::{Channel, Data, NodeNum, PacketBuilder};
 
     use super::*;
     use crate::{
@@ -348,7 +356,7 @@ mod tests {
     fn drain_topics(scheduler: &mut DownlinkScheduler) -> Vec<String> {
         let (mut topics, mut now) = (Vec::new(), Instant::now());
         loop {
-            match scheduler.next_action(&channel(), (now, 0)) {
+            match scheduler.next_action(&GatewayChannels::factory_default(), (now, 0)) {
                 SchedulerAction::Send(downlink) => {
                     scheduler.complete(downlink.id);
                     topics.push(downlink.topic);
@@ -423,7 +431,7 @@ mod tests {
             let (schedule, now_ms) = world.transact(&entity, read).unwrap();
             scheduler.set_schedule(schedule, None);
             let now = start + Duration::from_millis(world.now_ms);
-            match scheduler.next_action(&channel(), (now, now_ms)) {
+            match scheduler.next_action(&GatewayChannels::factory_default(), (now, now_ms)) {
                 SchedulerAction::Send(downlink) => {
                     let (kind, airtime) = scheduler.complete(downlink.id).unwrap();
                     let DownlinkKind::Job(key) = kind else {

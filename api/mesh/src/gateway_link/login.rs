@@ -1,16 +1,19 @@
 //! Authenticates gateways that connect over MQTT.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_mesh_wire::Channel;
 use heliograph_server::{ClientAddr, Subnet};
 use metrics::counter;
 use tokio::time::Instant;
 
-use super::{connection::ConnectedGateway, login_limiter::LoginLimiter, uplink::UplinkHandler};
+use super::{
+    channels::GatewayChannels, connection::ConnectedGateway, login_limiter::LoginLimiter,
+    uplink::UplinkHandler,
+};
 use crate::{
+    channel_catalog::ChannelCatalog,
     cluster::ClusterClient,
     gateways::jobs_and_neighbors,
     metrics::FAILED_LOGINS,
@@ -24,7 +27,7 @@ use crate::{
 /// Checks each gateway's login and creates its link to the cluster.
 pub(crate) struct GatewayAuthenticator {
     cluster: Arc<ClusterClient>,
-    channel: Arc<Channel>,
+    channels: Arc<ChannelCatalog>,
     plans: Arc<PlanCatalog>,
     push: Arc<PushNotifier>,
     service_node: Arc<ServiceNode>,
@@ -36,7 +39,7 @@ pub(crate) struct GatewayAuthenticator {
 impl GatewayAuthenticator {
     pub(crate) fn new(
         cluster: Arc<ClusterClient>,
-        channel: Arc<Channel>,
+        channels: Arc<ChannelCatalog>,
         plans: Arc<PlanCatalog>,
         push: Arc<PushNotifier>,
         service_node: Arc<ServiceNode>,
@@ -44,7 +47,7 @@ impl GatewayAuthenticator {
     ) -> Self {
         Self {
             cluster,
-            channel,
+            channels,
             plans,
             push,
             service_node,
@@ -87,6 +90,17 @@ impl GatewayAuthenticator {
         Ok(())
     }
 
+    /// Reads which channels the radios in range of the gateway use.
+    async fn load_channels(&self, number: u32) -> Result<GatewayChannels, LoginError> {
+        let mut radios = BTreeMap::new();
+        if self.channels.0.len() > 1 {
+            let entity = gateway_entity(number);
+            let read = self.cluster.read(&entity, jobs_and_neighbors::neighbor_channels);
+            radios = read.await.map_err(|_| LoginError::Unavailable)?;
+        }
+        Ok(GatewayChannels::new(number, Arc::clone(&self.channels), radios))
+    }
+
     fn is_trusted(&self, address: Option<IpAddr>) -> bool {
         let networks = &self.trusted_networks;
         address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
@@ -123,7 +137,7 @@ impl Authenticator for GatewayAuthenticator {
                 watch,
                 uplink,
                 Arc::clone(&self.cluster),
-                Arc::clone(&self.channel),
+                self.load_channels(number).await?,
                 Arc::clone(&self.service_node),
             ));
             Ok(link)

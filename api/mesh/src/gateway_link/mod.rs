@@ -3,9 +3,11 @@
 //!
 //! - `login`: authenticates the gateway. `login_limiter` limits the rate of failed logins.
 //! - `connection`: holds the state of a connected gateway.
+//! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
 
+mod channels;
 mod connection;
 mod downlink;
 mod login;

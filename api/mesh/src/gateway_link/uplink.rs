@@ -120,7 +120,7 @@ impl UplinkHandler {
     /// Processes a packet that the gateway received from a radio. If the packet should be
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
-        let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
+        let Uplink { from, to, wants_ack, rx, channel, payload, .. } = uplink;
         let entities = &self.cluster.entities;
         let deadline = self.cluster.deadline();
         let gateway_id = gateway_entity(self.number);
@@ -157,9 +157,9 @@ impl UplinkHandler {
         // Update the gateway's list of nearby radios only if the announced public key equals the
         // stored key. The first key that a radio announces is never replaced.
         if let Some(user) = user.filter(|user| user.key == key) {
-            let last_heard_ms = self.cluster.now_ms();
-            let hops = rx.hops;
-            let neighbor = NeighborRow { user, last_heard_ms, hops, position: None, supports_text };
+            let (last_heard_ms, hops) = (self.cluster.now_ms(), rx.hops);
+            let neighbor =
+                NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel };
             let record = |txn: &mut Transaction<'_>| {
                 jobs_and_neighbors::record_neighbor(txn, from, &neighbor)
             };
@@ -275,7 +275,16 @@ impl UplinkHandler {
             UplinkPayload::NodeInfo(NodeUser::default())
         };
         let (to, packet_id) = (self.number, content.packet_id);
-        self.on_uplink(Uplink { from, to, packet_id, wants_ack: false, rx, payload }).await?;
+        self.on_uplink(Uplink {
+            from,
+            to,
+            packet_id,
+            wants_ack: false,
+            rx,
+            channel: None,
+            payload,
+        })
+        .await?;
         // Ignore the text unless it can be a reply. It can be a reply only if this gateway has
         // delivered a web user's plaintext message to the radio.
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {

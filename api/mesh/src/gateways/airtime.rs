@@ -18,12 +18,14 @@ const PREAMBLE_QUARTER_SYMBOLS: usize = 4 * 16 + 17;
 /// Symbol duration in microseconds above which LoRa uses low data rate optimization.
 const SLOW_SYMBOL_US: usize = 16_000;
 
-/// LoRa modem settings: spreading factor, bandwidth in kHz, and coding rate denominator (4/n).
+/// LoRa modem settings: spreading factor, bandwidth in Hz, and coding rate denominator (4/n).
 #[derive(Clone, Copy)]
 struct ModemParams(usize, usize, usize);
 
+/// The modem preset of a radio with factory settings.
+const LONG_FAST: ModemParams = ModemParams(11, 250_000, 5);
+
 /// Estimates how long a gateway needs to transmit a packet, and how long it may transmit per hour.
-/// The gateway's region and modem settings are inferred from its MQTT topics.
 #[derive(Clone, Copy)]
 pub(crate) struct AirtimeModel {
     modem: ModemParams,
@@ -32,13 +34,13 @@ pub(crate) struct AirtimeModel {
 }
 
 impl AirtimeModel {
-    /// Infers the region from the topic root and the modem preset from the channel name, as on
-    /// radios with default settings. Falls back to the European budget and the `LongFast` preset.
-    pub(crate) fn new(root: Option<&str>, channel: &str) -> Self {
+    /// Creates the model for the modem preset named `preset`, and infers the region from the topic
+    /// root. Falls back to the European budget and the `LongFast` preset.
+    pub(crate) fn new(root: Option<&str>, preset: &str) -> Self {
         let regions = root.unwrap_or_default().split('/');
         let permille = regions.filter_map(budget_permille).next().unwrap_or(50);
         Self {
-            modem: modem_params(channel),
+            modem: modem_params(preset).unwrap_or(LONG_FAST),
             budget: Duration::from_millis(HOUR_MS / 1000 * permille),
         }
     }
@@ -46,8 +48,8 @@ impl AirtimeModel {
     /// Returns the airtime of a packet with a payload of `bytes`, using the formula in Semtech
     /// AN1200.13.
     pub(crate) fn time_on_air(self, bytes: usize) -> Duration {
-        let ModemParams(spreading_factor, bandwidth_khz, coding_rate) = self.modem;
-        let symbol_us = (1000 << spreading_factor) / bandwidth_khz;
+        let ModemParams(spreading_factor, bandwidth_hz, coding_rate) = self.modem;
+        let symbol_us = (1_000_000 << spreading_factor) / bandwidth_hz;
         let bits = 8 * (HEADER_BYTES + bytes) + 44 - 4 * spreading_factor;
         let bits_per_block =
             4 * (spreading_factor - if symbol_us > SLOW_SYMBOL_US { 2 } else { 0 });
@@ -73,18 +75,31 @@ fn budget_permille(region: &str) -> Option<u64> {
     })
 }
 
-fn modem_params(preset: &str) -> ModemParams {
-    match preset {
-        "ShortTurbo" => ModemParams(7, 500, 5),
-        "ShortFast" => ModemParams(7, 250, 5),
-        "ShortSlow" => ModemParams(8, 250, 5),
-        "MediumFast" => ModemParams(9, 250, 5),
-        "MediumSlow" => ModemParams(10, 250, 5),
-        "LongTurbo" => ModemParams(11, 500, 8),
-        "LongMod" => ModemParams(11, 125, 8),
-        "LongSlow" => ModemParams(12, 125, 8),
-        _ => ModemParams(11, 250, 5),
-    }
+fn modem_params(preset: &str) -> Option<ModemParams> {
+    Some(match preset {
+        "ShortTurbo" => ModemParams(7, 500_000, 5),
+        "ShortFast" => ModemParams(7, 250_000, 5),
+        "ShortSlow" => ModemParams(8, 250_000, 5),
+        "MediumTurbo" => ModemParams(9, 500_000, 5),
+        "MediumFast" => ModemParams(9, 250_000, 5),
+        "MediumSlow" => ModemParams(10, 250_000, 5),
+        "LongTurbo" => ModemParams(11, 500_000, 8),
+        "LongFast" => LONG_FAST,
+        "LongMod" => ModemParams(11, 125_000, 8),
+        "LongSlow" => ModemParams(12, 125_000, 8),
+        "LiteFast" => ModemParams(9, 125_000, 5),
+        "LiteSlow" => ModemParams(10, 125_000, 5),
+        "NarrowFast" => ModemParams(7, 62_500, 6),
+        "NarrowSlow" => ModemParams(8, 62_500, 6),
+        "TinyFast" => ModemParams(7, 15_600, 5),
+        "TinySlow" => ModemParams(8, 15_600, 6),
+        _ => return None,
+    })
+}
+
+/// Returns `true` if `name` is the name of a Meshtastic modem preset.
+pub(crate) fn is_modem_preset(name: &str) -> bool {
+    modem_params(name).is_some()
 }
 
 impl AirtimeLog {

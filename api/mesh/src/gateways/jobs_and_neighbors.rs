@@ -7,18 +7,22 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+use heliograph_cluster_api::{
+    Feature,
+    entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
 };
 
-use crate::model::{
-    gateway::{
-        AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
-        GatewayMessage, JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash,
-        PausedRow, TransmitJob, gateway_list_entity,
+use crate::{
+    channel_catalog::ChannelNumber,
+    model::{
+        gateway::{
+            AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
+            GatewayMessage, JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash,
+            PausedRow, TransmitJob, gateway_list_entity,
+        },
+        node::{DeliveryId, GeoPosition, NodeMessage, node_entity},
+        node_set::parse_hex_number,
     },
-    node::{DeliveryId, GeoPosition, NodeMessage, node_entity},
-    node_set::parse_hex_number,
 };
 
 /// Maximum number of messages queued at one gateway. Transmitting a full queue takes a few hours.
@@ -260,8 +264,11 @@ pub(crate) fn record_neighbor(
 ) -> Result<(), TxnError> {
     if can_list_neighbor(txn, number)? {
         let key = format!("h/{number:08x}");
-        let position = txn.get::<NeighborRow>(&key)?.and_then(|existing| existing.position);
-        txn.put(&key, &NeighborRow { position, ..neighbor.clone() });
+        let existing = txn.get::<NeighborRow>(&key)?;
+        let position = existing.as_ref().and_then(|existing| existing.position);
+        let channel = neighbor.channel.or(existing.and_then(|existing| existing.channel));
+        let channel = channel.filter(|_| txn.has_feature(Feature::MeshRevision2));
+        txn.put(&key, &NeighborRow { position, channel, ..neighbor.clone() });
         txn.set_timer(&key, NEIGHBOR_TTL, &GatewayMessage::ExpireRow(key.clone()));
     }
     Ok(())
@@ -291,6 +298,14 @@ pub(crate) fn list_neighbors(
     let parse_entry = |(key, neighbor): (Bytes, _)| Some((parse_hex_number(&key[2..])?, neighbor));
     let entries = entries.into_iter().filter(|(_, neighbor)| neighbor.user.is_public());
     Ok(entries.filter_map(parse_entry).collect())
+}
+
+/// Returns the channel of each radio in range of the gateway, where it is known.
+pub(crate) fn neighbor_channels(
+    txn: &mut Transaction<'_>,
+) -> Result<BTreeMap<u32, ChannelNumber>, TxnError> {
+    let entries = txn.scan::<NeighborRow>("h/", "h0", MAX_NEIGHBORS)?.into_iter();
+    Ok(entries.filter_map(|(key, row)| parse_hex_number(&key[2..]).zip(row.channel)).collect())
 }
 
 /// Stores the current time as this gateway's last login in the cluster-wide list of gateways.

@@ -1,12 +1,16 @@
 //! The stored data of a gateway, and the internal messages that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{EntityId, EntityKind, Row, Since},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
     message::PacketContent,
     node::{DeliveryId, GeoPosition, NodeUser, SenderInfo},
 };
+use crate::channel_catalog::ChannelNumber;
 
 /// Entity kind of gateways. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const GATEWAY_KIND: EntityKind = EntityKind(23);
@@ -101,8 +105,14 @@ pub(crate) struct NeighborRow {
     pub(crate) position: Option<GeoPosition>,
     /// Whether the gateway can send plaintext messages to this radio.
     pub(crate) supports_text: bool,
+    /// The channel on which the gateway received the radio's announcement, if known.
+    #[serde(default)]
+    pub(crate) channel: Option<ChannelNumber>,
 }
-impl Row for NeighborRow {}
+impl Row for NeighborRow {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 5, feature: Feature::MeshRevision2.bit() }];
+}
 
 /// A gateway's last login time in milliseconds since the Unix epoch. Stored in the gateway list
 /// under its node number.

@@ -1,0 +1,116 @@
+//! Chooses the channel on which a gateway transmits announcements and acknowledgments.
+//!
+//! A radio ignores packets on channels that it does not have. The relay therefore uses the channel
+//! on which the gateway received the radio's own announcement.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    channel_catalog::{ChannelCatalog, ChannelNumber, ServedChannel},
+    mqtt::TopicFilters,
+    packets::{Uplink, UplinkPayload},
+};
+
+/// Maximum number of radios whose channel one connection remembers. It is twice the number of
+/// radios that a gateway can list, so only forged packets reach it.
+const MAX_RADIOS: usize = 1_000;
+
+/// The channels that one connected gateway and the radios in its range use.
+pub(super) struct GatewayChannels {
+    gateway: u32,
+    catalog: Arc<ChannelCatalog>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    filters: TopicFilters,
+    /// The channel of each radio. Stays empty if the cluster serves only one channel.
+    radios: BTreeMap<u32, ChannelNumber>,
+    /// The senders that were announced through this connection, with the channel.
+    announced: BTreeSet<(u32, ChannelNumber)>,
+}
+
+impl GatewayChannels {
+    /// Creates the state for a new connection. `radios` holds the stored channel of each radio.
+    pub(super) fn new(
+        gateway: u32,
+        catalog: Arc<ChannelCatalog>,
+        radios: BTreeMap<u32, ChannelNumber>,
+    ) -> Self {
+        Self { gateway, catalog, state: Mutex::new(State { radios, ..State::default() }) }
+    }
+
+    pub(super) fn catalog(&self) -> &ChannelCatalog {
+        &self.catalog
+    }
+
+    pub(super) fn set_filters(&self, filters: TopicFilters) {
+        self.state.lock().filters = filters;
+    }
+
+    /// Remembers the channel of the radio that sent `uplink`. Radios send their announcements and
+    /// acknowledgments on their primary channel, so only those packets count.
+    pub(super) fn learn(&self, uplink: &Uplink) {
+        let is_primary =
+            matches!(uplink.payload, UplinkPayload::NodeInfo(_) | UplinkPayload::RoutingStatus(..));
+        if let Some(number) = uplink.channel.filter(|_| is_primary && self.catalog.0.len() > 1) {
+            let radios = &mut self.state.lock().radios;
+            if radios.len() >= MAX_RADIOS {
+                radios.pop_first();
+            }
+            radios.insert(uplink.from, number);
+        }
+    }
+
+    /// Returns the channel for packets to `radio`. If the radio's channel is unknown, or the
+    /// gateway does not subscribe to it, returns the gateway's own channel.
+    pub(super) fn for_radio(&self, radio: u32) -> &ServedChannel {
+        let state = self.state.lock();
+        let known = [radio, self.gateway].into_iter().filter_map(|node| state.radios.get(&node));
+        let known = known.chain(state.radios.values());
+        let mut candidates =
+            known.filter_map(|number| self.catalog.get(*number)).chain(&self.catalog.0);
+        let subscribed =
+            candidates.find(|served| state.filters.accepts_encrypted(served.channel.name()));
+        subscribed.unwrap_or(&self.catalog.0[0])
+    }
+
+    /// Returns the gateway's own channel, whose modem preset applies to all of its packets.
+    pub(super) fn primary(&self) -> &ServedChannel {
+        self.for_radio(self.gateway)
+    }
+
+    /// Returns `true` if the current announcement of `sender` is missing on `channel`. The stored
+    /// record of an announcement does not name a channel, so it is enough only in a cluster with
+    /// one channel.
+    pub(super) fn lacks_announcement(&self, sender: u32, channel: &ServedChannel) -> bool {
+        self.catalog.0.len() > 1 && !self.state.lock().announced.contains(&(sender, channel.number))
+    }
+
+    /// Records that `sender` is being announced on `channel`. Forgets the announcements of all
+    /// senders that are not in `current`.
+    pub(super) fn record_announcement(
+        &self,
+        sender: u32,
+        channel: &ServedChannel,
+        current: &[u32],
+    ) {
+        let announced = &mut self.state.lock().announced;
+        announced.retain(|(sender, _)| current.contains(sender));
+        announced.insert((sender, channel.number));
+    }
+}
+
+#[cfg(test)]
+impl GatewayChannels {
+    /// Returns the state of gateway 9 in a cluster that serves only the default channel.
+    pub(super) fn factory_default() -> Self {
+        Self::new(9, Arc::new(ChannelCatalog::factory_default()), BTreeMap::new())
+    }
+}

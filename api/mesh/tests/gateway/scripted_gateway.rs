@@ -1,0 +1,134 @@
+//! An MQTT client that publishes exactly the packets that a test gives it, like a gateway with any
+//! combination of channels and settings.
+#![allow(unreachable_pub, reason = "a test binary exports nothing")]
+
+use heliograph_mesh_wire::{
+    Channel, Data, Envelope, NodeNum, Packet as MeshPacket, PacketBuilder, SecretKey, User,
+};
+use mqtt_proto::v3::{ConnectReturnCode, Packet};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+
+use crate::support::{MeshTestNode, TEST_TIMEOUT};
+
+/// A gateway's MQTT connection.
+pub struct ScriptedGateway {
+    pub number: NodeNum,
+    socket: TcpStream,
+    input: Vec<u8>,
+    /// Envelopes that arrived while the gateway waited for another packet, oldest first.
+    downlinks: Vec<Envelope>,
+    last_packet_id: u32,
+}
+
+/// Encodes an MQTT string.
+fn string(text: &str) -> Vec<u8> {
+    [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Returns the private key of a test radio.
+pub fn radio_key(radio: NodeNum) -> SecretKey {
+    SecretKey::new([radio.0.to_le_bytes()[0]; 32])
+}
+
+impl ScriptedGateway {
+    /// Connects and subscribes to `channels`, as a radio does for the channels with downlink on.
+    pub async fn connect(node: &MeshTestNode, number: NodeNum, channels: &[&str]) -> Self {
+        let mut gateway = Self::log_in(node, number, "").await.expect("the login should succeed");
+        gateway.subscribe(channels).await;
+        gateway
+    }
+
+    /// Logs in. Returns `None` if the node rejects the login.
+    pub async fn log_in(node: &MeshTestNode, number: NodeNum, password: &str) -> Option<Self> {
+        let address = node.mqtt_url.strip_prefix("mqtt://").unwrap();
+        let socket = TcpStream::connect(address).await.unwrap();
+        let mut gateway =
+            Self { number, socket, input: Vec::new(), downlinks: Vec::new(), last_packet_id: 0 };
+        let id = string(&number.to_string());
+        gateway.write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &id, &string(password)]).await;
+        let Packet::Connack(connack) = gateway.read().await else { panic!("expected a CONNACK") };
+        (connack.code == ConnectReturnCode::Accepted).then_some(gateway)
+    }
+
+    pub async fn subscribe(&mut self, channels: &[&str]) {
+        for channel in channels.iter().chain((!channels.is_empty()).then_some(&"PKI")) {
+            self.write(0x82, &[&[0, 1], &string(&format!("msh/2/e/{channel}/+")), &[1]]).await;
+            while !matches!(self.read().await, Packet::Suback(_)) {}
+        }
+    }
+
+    /// Publishes a message and waits until the node has processed it.
+    pub async fn publish(&mut self, topic: &str, payload: &[u8]) {
+        self.write(0x32, &[&string(topic), &[0, 2], payload]).await;
+        while !matches!(self.read().await, Packet::Puback(_)) {}
+    }
+
+    pub async fn publish_envelope(&mut self, envelope: &Envelope) {
+        let topic = format!("msh/2/e/{}/{}", envelope.channel_id, self.number);
+        self.publish(&topic, &envelope.to_bytes()).await;
+    }
+
+    /// Publishes a broadcast that the gateway received from `radio`.
+    pub async fn hear(&mut self, radio: NodeNum, channel: &Channel, data: &Data) {
+        self.last_packet_id += 1;
+        let packet = PacketBuilder::new(radio, NodeNum::BROADCAST, self.last_packet_id);
+        self.publish_envelope(&packet.channel_envelope(channel, data, self.number)).await;
+    }
+
+    /// Publishes the name and public key of `radio`.
+    pub async fn hear_node_info(&mut self, radio: NodeNum, channel: &Channel) {
+        let user = User::new(radio, "Bob", "B", &radio_key(radio).public_key());
+        self.hear(radio, channel, &Data::user(&user, false)).await;
+    }
+
+    /// Returns the next packet from `sender` that the gateway is asked to transmit, with the name
+    /// of its channel. Skips the packets of other senders.
+    pub async fn next_packet_from(&mut self, sender: NodeNum) -> (String, MeshPacket) {
+        loop {
+            while self.downlinks.is_empty() {
+                self.read().await;
+            }
+            let Envelope { packet, channel_id, .. } = self.downlinks.remove(0);
+            if let Some(packet) = packet.filter(|packet| packet.sender() == sender) {
+                return (channel_id, packet);
+            }
+        }
+    }
+
+    /// Asserts that the next packet from `sender` is on `channel`, and returns its content.
+    pub async fn next_data_from(&mut self, sender: NodeNum, channel: &Channel) -> Data {
+        let (name, packet) = self.next_packet_from(sender).await;
+        assert_eq!((&*name, packet.channel), (channel.name(), channel.hash().into()));
+        channel.decrypt(packet.encrypted().unwrap(), sender, packet.id).unwrap()
+    }
+
+    async fn write(&mut self, header: u8, parts: &[&[u8]]) {
+        let body = parts.concat();
+        let [high, low] = [body.len() / 128, body.len() % 128].map(|n| u8::try_from(n).unwrap());
+        let length = if high == 0 { vec![low] } else { vec![low | 0x80, high] };
+        self.socket.write_all(&[&[header], &length[..], &body].concat()).await.unwrap();
+    }
+
+    /// Reads one MQTT packet. Acknowledges and keeps the envelopes that the node sends.
+    async fn read(&mut self) -> Packet {
+        let packet = loop {
+            if let Ok(Some(packet)) = Packet::decode(&self.input) {
+                break packet;
+            }
+            let read = timeout(TEST_TIMEOUT, self.socket.read_buf(&mut self.input)).await;
+            assert!(read.expect("the node should send a packet").unwrap() > 0, "disconnected");
+        };
+        self.input.drain(..packet.encode_len().unwrap());
+        if let Packet::Publish(publish) = &packet
+            && let Some(id) = publish.qos_pid.pid()
+        {
+            self.downlinks.push(Envelope::parse(&publish.payload).unwrap());
+            self.write(0x40, &[&id.value().to_be_bytes()]).await;
+        }
+        packet
+    }
+}
