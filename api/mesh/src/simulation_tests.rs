@@ -18,6 +18,7 @@ use crate::{
         gateway::gateway_entity,
         message::{MessageRow, PacketContent, RxMetadata, get_message},
         node::{NodeUser, node_entity},
+        send_options::SendOptions,
     },
     nodes::{self, radio_delivery::PacketOrigin},
     packets::UplinkPayload,
@@ -119,7 +120,13 @@ impl Simulation {
                 let id = format!("m{}", self.sent.len());
                 self.sent.push((user, id.clone()));
                 let contents = ids.iter().map(|id| PacketContent::encrypted(*id, vec![7; 40]));
-                ValidatedSend { id, to, contents: contents.collect(), hops: 3 }
+                ValidatedSend {
+                    id,
+                    to,
+                    contents: contents.collect(),
+                    hops: 3,
+                    options: SendOptions::default(),
+                }
             })
             .collect();
         let from = user.to_string();

@@ -295,6 +295,7 @@ mod tests {
             gateway::{GatewayMessage, gateway_entity},
             message::PacketContent,
             node::DeliveryId,
+            send_options::SendOptions,
         },
         mqtt::SubscriptionOptions,
         test_world::TestWorld,
@@ -319,6 +320,7 @@ mod tests {
                 content,
                 hop_limit: 3,
                 needs_announcement: false,
+                options: SendOptions::default(),
             },
         )
     }

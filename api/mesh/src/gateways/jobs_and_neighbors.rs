@@ -431,7 +431,10 @@ impl EntityHandler for GatewayListHandler {
 mod tests {
     use super::*;
     use crate::{
-        model::{gateway::gateway_entity, message::PacketContent, node::SenderInfo},
+        model::{
+            gateway::gateway_entity, message::PacketContent, node::SenderInfo,
+            send_options::SendOptions,
+        },
         test_world::TestWorld,
     };
 
@@ -446,6 +449,7 @@ mod tests {
             content,
             hop_limit: 3,
             needs_announcement: false,
+            options: SendOptions::default(),
         };
         let message = GatewayMessage::Transmit(job);
         let send = |txn: &mut Transaction<'_>| {

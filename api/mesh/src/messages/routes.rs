@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::{Feature, entities::Transaction, model::Priority};
 use heliograph_mesh_wire::{
     DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES,
     api::{
@@ -27,6 +27,7 @@ use crate::{
     model::{
         account::account_entity,
         message::{self, MAX_MESSAGES, MessageRow, PacketContent},
+        send_options::SendOptions,
     },
     plans::{PlanCatalog, QuotaError},
     request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
@@ -76,6 +77,14 @@ impl MessageService {
         requests: &[ValidatedSend],
         idempotency: &IdempotencyHeader,
     ) -> Result<(), Problem> {
+        if !self.cluster.entities.has_feature(Feature::MeshRevision2)
+            && requests.iter().any(|request| !request.options.is_default())
+        {
+            return Err(Problem::from(codes::UNAVAILABLE).detail(
+                "The cluster is being upgraded and does not support this message's options yet. \
+                 Retry later, or send the message with the default options.",
+            ));
+        }
         let body =
             serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
         let idempotency_key = idempotency
@@ -115,15 +124,8 @@ impl MessageService {
                 format!("must be 0 to {MAX_HOPS}"),
             ));
         }
-        // Accept only the default values of `priority` and `want_ack`. Gateways do not support
-        // priorities, and the relay needs an acknowledgment to track delivery.
-        if body.priority.is_some_and(|priority| priority != "normal") {
-            return Err(invalid_field(
-                "priority",
-                "unknown_value",
-                "must be \"normal\", the only supported priority",
-            ));
-        }
+        let priority = parse_priority(body.priority.as_deref())?;
+        // The relay needs an acknowledgment to track delivery.
         if body.want_ack == Some(false) {
             return Err(invalid_field(
                 "want_ack",
@@ -149,7 +151,8 @@ impl MessageService {
             _ => decode_packets(body.packets)?,
         };
         let hops = u8::try_from(hops.min(self.max_hops)).unwrap_or_default();
-        Ok(ValidatedSend { id, to, contents, hops })
+        let options = SendOptions { priority, ..SendOptions::default() };
+        Ok(ValidatedSend { id, to, contents, hops, options })
     }
 
     /// Validates a plaintext message and checks it for blocked words. The check is needed because
@@ -335,6 +338,14 @@ pub(crate) async fn admin_get_message(
     let account_name = service.accounts.resolve_account_or_subject(&account).await?;
     let row = service.find_message(&account_name, &id).await?;
     Ok(Json(message_status(&id, &row)))
+}
+
+fn parse_priority(name: Option<&str>) -> Result<Priority, Problem> {
+    let Some(name) = name else { return Ok(Priority::Normal) };
+    Priority::ALL.into_iter().find(|priority| priority.name() == name).ok_or_else(|| {
+        let detail = r#"must be "low", "normal", "high" or "urgent""#;
+        invalid_field("priority", "unknown_value", detail)
+    })
 }
 
 fn message_not_found() -> Problem {

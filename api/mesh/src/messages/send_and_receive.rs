@@ -16,6 +16,7 @@ use crate::{
             change_key, message_key,
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
+        send_options::SendOptions,
     },
     packets::prefix_sender_name,
     plans::{self, PlanCatalog, QuotaError, refunds},
@@ -56,6 +57,9 @@ pub(crate) struct ValidatedSend {
     pub(crate) contents: Vec<PacketContent>,
     /// Hop limit of the message: the maximum number of times that radios may forward it.
     pub(crate) hops: u8,
+    /// The message's priority and other options.
+    #[serde(skip_serializing_if = "SendOptions::is_default")]
+    pub(crate) options: SendOptions,
 }
 
 /// The reason why a send request is rejected.
@@ -217,7 +221,11 @@ fn request_delivery(
         contents: request.contents.clone(),
         hops: request.hops,
     };
-    txn.send_to_entity(&node_entity(request.to), &NodeMessage::Deliver(delivery));
+    let message = match request.options.is_default() {
+        true => NodeMessage::Deliver(delivery),
+        false => NodeMessage::DeliverWithOptions(delivery, request.options),
+    };
+    txn.send_to_entity(&node_entity(request.to), &message);
 }
 
 /// A message from a radio, as received by a gateway.

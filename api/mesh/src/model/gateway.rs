@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     message::PacketContent,
     node::{DeliveryId, GeoPosition, NodeUser, SenderInfo},
+    send_options::SendOptions,
 };
 use crate::channel_catalog::ChannelNumber;
 
@@ -62,8 +63,17 @@ pub(crate) struct TransmitJob {
     /// Whether the gateway must broadcast the sender's name and public key again before it
     /// transmits this message. Set when the target radio may be missing that key.
     pub(crate) needs_announcement: bool,
+    /// The options that the sender chose for the message.
+    ///
+    /// A job is also nested in [`GatewayMessage::Transmit`], where release 0.2.0 accepts no further
+    /// field. Default options are therefore omitted, which works only for the last field.
+    #[serde(default, skip_serializing_if = "SendOptions::is_default")]
+    pub(crate) options: SendOptions,
 }
-impl Row for TransmitJob {}
+impl Row for TransmitJob {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 6, feature: Feature::MeshRevision2.bit() }];
+}
 
 /// Node number of the web user whose message the gateway transmitted last. The gateway serves
 /// senders in turn, and uses this number to choose the next sender.

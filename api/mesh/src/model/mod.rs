@@ -12,3 +12,4 @@ pub(crate) mod grant;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod node_set;
+pub(crate) mod send_options;

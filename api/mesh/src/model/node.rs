@@ -1,10 +1,16 @@
 //! The stored data of a mesh node (a radio or a web user's virtual node), and the internal messages
 //! that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{EntityId, EntityKind, Row, Since, Transaction, TxnError},
+};
 use serde::{Deserialize, Serialize};
 
-use super::message::{PacketContent, RxMetadata};
+use super::{
+    message::{PacketContent, RxMetadata},
+    send_options::SendOptions,
+};
 
 /// Entity kind of mesh nodes. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const NODE_KIND: EntityKind = EntityKind(22);
@@ -160,8 +166,30 @@ pub(crate) struct PendingDelivery {
     /// The gateways that have this message in their queue. When one gateway transmits the message,
     /// it is removed from the queues of the others.
     pub(crate) assigned_gateways: Vec<u32>,
+    /// The options that the sender chose for the message.
+    #[serde(default)]
+    pub(crate) options: SendOptions,
 }
-impl Row for PendingDelivery {}
+impl Row for PendingDelivery {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 7, feature: Feature::MeshRevision2.bit() }];
+}
+
+impl PendingDelivery {
+    /// Creates the state of a message that no gateway has queued yet.
+    pub(crate) fn new(request: DeliveryRequest, options: SendOptions) -> Self {
+        Self {
+            request,
+            packet_index: 0,
+            attempts: 0,
+            transmitted_at_ms: None,
+            last_gateway: None,
+            phase: DeliveryPhase::Queued,
+            assigned_gateways: Vec::new(),
+            options,
+        }
+    }
+}
 
 /// Identifies a message that is being delivered to a radio. The fields are the sender's node
 /// number, the id of the message's first packet, and the radio's node number.
@@ -214,8 +242,13 @@ pub(crate) enum NodeMessage {
     /// removed.
     #[serde(rename = "Silent")]
     ExpireRadio,
+    /// The same as `Deliver`, for a message whose options are not the default.
+    DeliverWithOptions(DeliveryRequest, SendOptions),
 }
-impl Row for NodeMessage {}
+impl Row for NodeMessage {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 6, feature: Feature::MeshRevision2.bit() }];
+}
 
 /// Stores the state of a message that is being delivered to the radio. The row key contains the
 /// delivery id.

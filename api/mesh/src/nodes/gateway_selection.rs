@@ -78,6 +78,7 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         // public key again. The previous packet may have failed because the radio did not have that
         // key.
         needs_announcement: delivery.packet_index > 0,
+        options: delivery.options,
     };
     txn.send_to_entity(&gateway_entity(gateway), &GatewayMessage::Transmit(job));
 }

@@ -24,6 +24,7 @@ use crate::{
             NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries, store_delivery,
         },
         node_set::parse_hex_number,
+        send_options::SendOptions,
     },
     packets::UplinkPayload,
 };
@@ -323,6 +324,7 @@ pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Res
 fn on_delivery_request(
     txn: &mut Transaction<'_>,
     request: DeliveryRequest,
+    options: SendOptions,
 ) -> Result<(), TxnError> {
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
@@ -359,17 +361,7 @@ fn on_delivery_request(
         }
         () => None,
     };
-    let (packet_index, attempts, transmitted_at_ms, last_gateway) = (0, 0, None, None);
-    let (phase, assigned_gateways) = (DeliveryPhase::Queued, Vec::new());
-    let mut delivery = PendingDelivery {
-        request,
-        packet_index,
-        attempts,
-        transmitted_at_ms,
-        last_gateway,
-        phase,
-        assigned_gateways,
-    };
+    let mut delivery = PendingDelivery::new(request, options);
     if reason.is_some() {
         notify_state(txn, &delivery, MessageState::Failed, reason);
         return Ok(());
@@ -559,7 +551,12 @@ impl EntityHandler for NodeHandler {
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
         match message.decode()? {
-            NodeMessage::Deliver(request) => on_delivery_request(txn, request)?,
+            NodeMessage::Deliver(request) => {
+                on_delivery_request(txn, request, SendOptions::default())?
+            }
+            NodeMessage::DeliverWithOptions(request, options) => {
+                on_delivery_request(txn, request, options)?
+            }
             NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
                 on_transmitted(txn, delivery_id, gateway, packet_id)?
             }
@@ -669,7 +666,13 @@ mod tests {
         });
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         world.transact(&node_entity(8), |txn| record_heard(txn, &payload, (rx, true))).unwrap();
-        let requests = [ValidatedSend { id: "m".into(), to: 8, contents: vec![content], hops: 3 }];
+        let requests = [ValidatedSend {
+            id: "m".into(),
+            to: 8,
+            contents: vec![content],
+            hops: 3,
+            options: SendOptions::default(),
+        }];
         let send =
             |txn: &mut Transaction<'_>| send(txn, ("alice", &PlanCatalog::default()), &requests);
         world.transact(&alice, send).unwrap();

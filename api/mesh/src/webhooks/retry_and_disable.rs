@@ -252,6 +252,7 @@ mod tests {
         model::{
             account::{VirtualNode, account_entity},
             message::PacketContent,
+            send_options::SendOptions,
         },
         plans::{Plan, grants::grant_plan},
     };
@@ -264,7 +265,13 @@ mod tests {
         alice.transact(|txn| set_node(txn, &node)).unwrap();
         assert!(alice.transact(|txn| add(txn, "1", ("https://a.example", [0; 32]))).unwrap().0);
         let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
-        let request = ValidatedSend { id: "m".into(), to: 8, contents, hops: 3 };
+        let request = ValidatedSend {
+            id: "m".into(),
+            to: 8,
+            contents,
+            hops: 3,
+            options: SendOptions::default(),
+        };
         alice
             .transact(|txn| {
                 send(txn, ("alice", &PlanCatalog::default()), std::slice::from_ref(&request))
@@ -373,7 +380,13 @@ mod tests {
         alice.offsets.confirmed_ms = -365 * 86_400_000;
         assert!(matches!(peek_action(&mut alice), WebhookAction::Deliver(..)));
         let contents = vec![PacketContent::encrypted(6, vec![7; 40])];
-        let requests = [ValidatedSend { id: "n".into(), to: 8, contents, hops: 3 }];
+        let requests = [ValidatedSend {
+            id: "n".into(),
+            to: 8,
+            contents,
+            hops: 3,
+            options: SendOptions::default(),
+        }];
         assert!(
             alice.transact(|txn| send(txn, ("alice", &PlanCatalog::default()), &requests)).is_ok()
         );

@@ -1,3 +1,5 @@
+use heliograph_cluster_api::{Feature, entities::encode, model::Priority};
+
 use super::*;
 use crate::{
     accounts::lifecycle::{delete_account, set_node},
@@ -60,7 +62,13 @@ impl Fixture {
         id: &str,
         contents: Vec<PacketContent>,
     ) -> Result<MessageState, SendError> {
-        let request = ValidatedSend { id: id.into(), to: RADIO, contents, hops: 3 };
+        let request = ValidatedSend {
+            id: id.into(),
+            to: RADIO,
+            contents,
+            hops: 3,
+            options: SendOptions::default(),
+        };
         self.0.transact(&account_entity("alice"), |txn| {
             send(txn, ("alice", &self.1), std::slice::from_ref(&request))
         })?;
@@ -144,6 +152,27 @@ fn message_moves_from_pending_to_delivered() {
     // This checks that the delivery left no timer or queued packet behind.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!((mesh.state("m"), mesh.jobs(9).len()), (MessageState::Delivered, 0));
+}
+
+#[test]
+fn send_options_reach_gateway_queue() {
+    let mut mesh = Fixture::new(&[9]);
+    let options = SendOptions { priority: Priority::High, reply_to: Some(7), is_reaction: true };
+    let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
+    let requests = [ValidatedSend { id: "m".into(), to: RADIO, contents, hops: 3, options }];
+    let send = |txn: &mut Transaction<'_>| send(txn, ("alice", &mesh.1), &requests);
+    mesh.0.transact(&account_entity("alice"), send).unwrap();
+    assert_eq!(mesh.jobs(9)[0].1.options, options);
+}
+
+#[test]
+fn job_without_options_keeps_format_of_previous_release() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.0.disabled_features = Feature::MeshRevision2.bit();
+    assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Queued));
+    let message = encode(&GatewayMessage::Transmit(mesh.jobs(9).remove(0).1));
+    // 0x96 starts a MessagePack array of 6 fields.
+    assert!(message.starts_with(b"\x01\x81\xa8Transmit\x96"), "{message:?}");
 }
 
 #[test]
@@ -434,6 +463,7 @@ fn bulk_send_is_all_or_nothing() {
         to,
         contents: vec![PacketContent::encrypted(100 + number, vec![7; 40])],
         hops: 3,
+        options: SendOptions::default(),
     };
     let send_all = |mesh: &mut Fixture, requests: &[ValidatedSend]| {
         let plans = mesh.1.clone();

@@ -58,8 +58,9 @@ pub struct SendRequest {
     /// Maximum number of radios that may forward the message. The default is 3.
     #[schema(maximum = 7)]
     pub max_hops: Option<u32>,
-    /// Must be `normal`, because gateways do not support priorities.
-    #[schema(pattern = "^normal$")]
+    /// The priority in the gateway's queue: `low`, `normal`, `high` or `urgent`. The default is
+    /// `normal`.
+    #[schema(pattern = "^(low|normal|high|urgent)$")]
     pub priority: Option<String>,
     /// Must be true, because every message requires an acknowledgment.
     #[schema(schema_with = want_ack_schema)]
