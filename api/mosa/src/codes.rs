@@ -37,8 +37,11 @@ heliograph_server::codes! {
          `dedup_window_seconds` in /api/v1/gateway/status.";
     /// The last chunk of a file arrived while earlier chunks are still missing.
     CHUNKS_MISSING = 409 "chunks_missing", "Chunks of the file are missing",
-        "The gateway stored the chunk that you just sent. To complete the file, send the chunks \
-         listed in the field `missing`.";
+        "To complete the file, send the chunks listed in the field `missing`, in that order.";
+    /// The request belongs to an upload attempt that was restarted or cancelled.
+    UPLOAD_SUPERSEDED = 409 "upload_superseded", "The upload was restarted or cancelled",
+        "This chunk belongs to an earlier attempt to upload the file, and was not stored. To \
+         start over, send the file again from its first chunk, or use a new message_id.";
     /// The file already has the maximum number of recipients.
     RECIPIENTS_MAX = 409 "too_many_recipients", "The file has too many recipients",
         "One upload can have at most 256 recipients. For more recipients, upload the file again \

@@ -92,7 +92,7 @@ impl Services {
             invitations: InvitationService::new(cluster, config).into(),
             api_keys: ApiKeyService::new(cluster, config, &auth, &push).into(),
             messages: MessageService::new(cluster, config, &urls, &sent, &builder, drain).into(),
-            uploads: UploadService::new(cluster, config, &auth, &contacts, store.clone()).into(),
+            uploads: UploadService::new(cluster, &auth, &contacts, store.clone()).into(),
             downloads: DownloadService::new(cluster, config, &links, store).into(),
             sse: SseService::new(cluster, config, &urls, drain).into(),
             sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),

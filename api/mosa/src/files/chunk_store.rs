@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
+    attempts::discard_attempt,
     lifecycle::{
         FileError, IncomingChunk, PendingNotifications, UnaddressedFile, UploadProgress, add_chunk,
-        add_recipients, find_new_recipients, list_blobs, mark_notified, pending_notifications,
-        remove_rejecting_recipient,
+        add_recipients, find_new_recipients, list_blobs, mark_notified, missing_chunks,
+        pending_notifications, remove_rejecting_recipient,
     },
     rows::{self, FileId},
     unaddressed::{record_messages, register_file, uploads_entity},
@@ -36,6 +37,9 @@ use crate::{
 
 /// Maximum number of attempts to finish a blob upload when the replica set keeps changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;
+/// Maximum number of transactions in which one request discards an earlier upload attempt. The
+/// largest file needs 82.
+const MAX_DISCARD_STEPS: usize = 100;
 /// Capacity of the cache that maps each downloaded file to the blobs that hold its data. Each file
 /// and each blob counts as one entry. A full cache uses a few megabytes.
 const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
@@ -206,11 +210,8 @@ impl FileStore {
         incoming: IncomingChunk,
         data: Bytes,
     ) -> Result<UploadProgress, Problem> {
-        let existing = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, Duration::MAX, None);
-        let (existing, idempotency_key) = (
-            self.entities.read(file, self.deadline(), existing).await?,
-            self.entities.new_idempotency_key(),
-        );
+        let existing = self.prepare_for_chunk(file, &incoming).await?;
+        let idempotency_key = self.entities.new_idempotency_key();
         if let Some(progress) = existing.filter(|progress| progress.is_duplicate) {
             return Ok(progress);
         }
@@ -231,6 +232,45 @@ impl FileStore {
             self.blobs.abort_upload(file, &upload, incoming.bytes, self.deadline()).await;
         }
         Ok(added?)
+    }
+
+    /// Checks that the file can accept a chunk, and discards an earlier upload attempt if
+    /// necessary. Returns the progress of the upload if the chunk is already stored.
+    async fn prepare_for_chunk(
+        &self,
+        file: &EntityId,
+        incoming: &IncomingChunk,
+    ) -> Result<Option<UploadProgress>, Problem> {
+        for _ in 0..MAX_DISCARD_STEPS {
+            let dry_run = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, Duration::MAX, None);
+            match self.entities.read(file, self.deadline(), dry_run).await {
+                Err(ChangeError::Rejected(FileError::NewAttempt)) => {}
+                Err(ChangeError::Rejected(FileError::OutOfOrder { is_zero_based })) => {
+                    return Err(self
+                        .missing_chunks_problem(file, incoming.total_chunks, is_zero_based)
+                        .await);
+                }
+                result => return Ok(result?),
+            }
+            let op = |txn: &mut Transaction<'_>| discard_attempt(txn, incoming);
+            let idempotency_key = self.entities.new_idempotency_key();
+            self.entities.transact(file, idempotency_key, self.deadline(), op).await?;
+        }
+        Err(codes::UNAVAILABLE.into())
+    }
+
+    /// Returns the problem that lists the file's missing chunks.
+    pub(super) async fn missing_chunks_problem(
+        &self,
+        file: &EntityId,
+        total_chunks: u32,
+        is_zero_based: bool,
+    ) -> Problem {
+        let op = |txn: &mut Transaction<'_>| missing_chunks(txn, total_chunks, is_zero_based);
+        match self.entities.read(file, self.deadline(), op).await {
+            Ok(missing) => Problem::from(codes::CHUNKS_MISSING).extension("missing", missing),
+            Err(error) => error.into(),
+        }
     }
 
     /// Checks the storage quotas before a file chunk is stored, using the same rules as for
@@ -367,7 +407,7 @@ impl FileStore {
                 result = prefer_retryable(result, error.into());
                 continue;
             }
-            let op = |txn: &mut Transaction<'_>| mark_notified(txn, &recipient);
+            let op = |txn: &mut Transaction<'_>| mark_notified(txn, &recipient, &message_id);
             self.entities
                 .transact(file, self.entities.new_idempotency_key(), self.deadline(), op)
                 .await?;
@@ -523,6 +563,7 @@ mod tests {
             index: 0,
             bytes,
             hash: [0; 16],
+            sent_at: rows::RequestTime::default(),
             attributes: FileAttributes {
                 recipient: Some(device(recipient)),
                 name: None,

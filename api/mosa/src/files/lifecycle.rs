@@ -3,14 +3,18 @@
 use std::{ops::Range, time::Duration};
 
 use heliograph_cluster_api::{
+    Feature,
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
     model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
 };
 use serde::{Deserialize, Serialize};
 
-use super::rows::{
-    self, CHUNK_RANGE, ChunkRow, FILE_KIND, FileExpired, FileRow, RECIPIENT_RANGE, RecipientRow,
-    UsageUpdate, chunk_key, recipient_key, usage_entity,
+use super::{
+    attempts::{check_chunk, end_attempt},
+    rows::{
+        self, Attempts, CHUNK_RANGE, ChunkRow, FILE_KIND, FileExpired, FileRow, RECIPIENT_RANGE,
+        RecipientRow, RequestTime, UsageUpdate, chunk_key, recipient_key, usage_entity,
+    },
 };
 use crate::wire::message::write_json_string;
 
@@ -32,24 +36,35 @@ const UNADDRESSED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 const DELETE_BATCH_SIZE: usize = 400;
 /// Maximum number of missing chunks listed in an error response.
 const MAX_REPORTED_MISSING: usize = 100;
-/// Time for which a cancelled file's id cannot be reused. It outlasts client retries, which would
-/// otherwise recreate the file.
-const CANCELLED_TOMBSTONE_TTL: Duration = Duration::from_secs(60 * 60);
+/// Minimum time for which a cancelled file is remembered. It outlasts requests that were already in
+/// flight, which would otherwise recreate the file.
+const MIN_TOMBSTONE_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// Reason for rejecting an uploaded chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FileError {
-    /// The chunk differs from a stored chunk with the same index, has a different `total_chunks`,
-    /// or is an extra chunk.
+    /// The chunk contradicts a file that can no longer change.
     #[error("chunk conflicts with previously uploaded chunks")]
     Conflict,
+    /// The chunk starts a new attempt, so the stored chunks must be discarded first.
+    #[error("chunk starts a new upload attempt")]
+    NewAttempt,
+    /// The chunk belongs to an attempt that the sender has since restarted or cancelled.
+    #[error("chunk belongs to an earlier upload attempt")]
+    Superseded,
+    /// The upload was restarted, and the preceding chunk has not arrived yet.
+    #[error("chunk of a restarted upload is out of order")]
+    OutOfOrder { is_zero_based: bool },
+    /// A cancelled file with the same id is still being deleted. A retry is safe.
+    #[error("cancelled file is still being deleted")]
+    Busy,
     /// The file would exceed [`MAX_FILE_BYTES`].
     #[error("file exceeds the maximum size")]
     TooLarge,
     /// The file already has the maximum number of recipients.
     #[error("file already has the maximum number of recipients")]
     TooManyRecipients,
-    /// The file has expired or was cancelled.
+    /// The file has expired.
     #[error("file has expired")]
     Expired,
     /// The transaction on the stored file failed.
@@ -71,6 +86,7 @@ pub(super) struct IncomingChunk {
     pub(super) index: u32,
     pub(super) bytes: u64,
     pub(super) hash: [u8; 16],
+    pub(super) sent_at: RequestTime,
     pub(super) attributes: FileAttributes,
 }
 
@@ -113,27 +129,26 @@ pub(super) fn add_chunk(
     let IncomingChunk { attributes, index, hash, .. } = incoming;
     let mut references_blob = false;
     let existing = txn.get::<FileRow>("")?;
-    let mut file = match existing.clone() {
-        Some(file) if file.is_deleting => return Err(FileError::Expired),
-        Some(file) if file.total_chunks != incoming.total_chunks => {
-            return Err(FileError::Conflict);
+    let mut file = match &existing {
+        Some(file) => {
+            check_chunk(txn, file, incoming)?;
+            match file.is_tombstone() {
+                true => replace_tombstone(txn, file, incoming, max_ttl)?,
+                false => file.clone(),
+            }
         }
-        Some(file) => file,
         None => new_file_row(txn, incoming, max_ttl)?,
     };
     match txn.get::<ChunkRow>(chunk_key(*index))? {
-        Some(chunk) if chunk.hash == *hash => {}
-        Some(_) => return Err(FileError::Conflict),
-        None if file.received_chunks == file.total_chunks
-            || has_index_base_conflict(txn, incoming)? =>
-        {
-            return Err(FileError::Conflict);
-        }
+        Some(_) => {}
         None if file.bytes + incoming.bytes > MAX_FILE_BYTES => return Err(FileError::TooLarge),
         None => {
             let Some(uploaded) = uploaded else { return Ok(None) };
             references_blob = true;
             txn.put_blob(chunk_key(*index), uploaded, |blob| ChunkRow { blob, hash: *hash });
+            if txn.has_feature(Feature::MosaRevision2) {
+                file.attempts.last_request = file.attempts.last_request.max(incoming.sent_at);
+            }
             file.received_chunks += 1;
             file.bytes += incoming.bytes;
             let delta_bytes = i64::try_from(incoming.bytes).unwrap_or(i64::MAX);
@@ -176,20 +191,6 @@ pub(super) fn add_chunk(
     }))
 }
 
-/// Returns `true` if one chunk of the file has index 0 and another has index `total_chunks`.
-/// Clients may number chunks from 0 or from 1, but must not mix the two.
-fn has_index_base_conflict(
-    txn: &mut Transaction<'_>,
-    incoming: &IncomingChunk,
-) -> Result<bool, TxnError> {
-    let other = match incoming.index {
-        0 => incoming.total_chunks,
-        index if index == incoming.total_chunks => 0,
-        _ => return Ok(false),
-    };
-    Ok(txn.get::<ChunkRow>(chunk_key(other))?.is_some())
-}
-
 fn new_file_row(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -212,6 +213,24 @@ fn new_file_row(
         is_cancelled: false,
         wants_receipt: false,
         is_unaddressed: true,
+        attempts: Attempts::default(),
+    })
+}
+
+/// Returns the row of a file that reuses the id of a cancelled file.
+fn replace_tombstone(
+    txn: &mut Transaction<'_>,
+    tombstone: &FileRow,
+    incoming: &IncomingChunk,
+    max_ttl: Duration,
+) -> Result<FileRow, TxnError> {
+    // The message that announced the cancelled file may still be in the deduplication window, so
+    // the new announcement needs a new id.
+    let message_id = MessageId::new(&hex::encode(txn.generate_id()));
+    Ok(FileRow {
+        message_id: message_id.expect("hex digits are a valid message id"),
+        attempts: tombstone.attempts,
+        ..new_file_row(txn, incoming, max_ttl)?
     })
 }
 
@@ -386,29 +405,30 @@ fn file_fields_json(file: &FileRow) -> String {
     String::from_utf8(out).expect("JSON is valid UTF-8")
 }
 
-/// Records that a recipient has been notified of the file.
+/// Records that a recipient has been sent the message `message_id`, which announces the file. Does
+/// nothing if the sender has cancelled and replaced the file in the meantime.
 pub(super) fn mark_notified(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
+    message_id: &MessageId,
 ) -> Result<(), TxnError> {
-    if let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))? {
+    if txn.get::<FileRow>("")?.is_some_and(|file| file.message_id == *message_id)
+        && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
+    {
         txn.put(recipient_key(recipient), &RecipientRow { is_notified: true, ..found });
     }
     Ok(())
 }
 
 /// Returns the indexes of up to 100 chunks of the file that have not been uploaded.
-///
-/// `last` is the index of the file's final chunk. If `last` equals `total_chunks`, the client
-/// numbers chunks from 1, and otherwise from 0.
 pub(super) fn missing_chunks(
     txn: &mut Transaction<'_>,
     total_chunks: u32,
-    last: u32,
+    is_zero_based: bool,
 ) -> Result<Vec<u32>, TxnError> {
     let found = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], usize::MAX)?;
     let found: Vec<u32> = found.iter().filter_map(|(key, _)| rows::parse_chunk_key(key)).collect();
-    let first = u32::from(last == total_chunks);
+    let first = u32::from(!is_zero_based);
     let expected = first..first + total_chunks;
     Ok(expected
         .filter(|index| found.binary_search(index).is_err())
@@ -473,15 +493,24 @@ fn merge_range(ranges: &[(u64, u64)], range: &Range<u64>) -> Vec<(u64, u64)> {
     ranges
 }
 
+/// A sender's request to cancel a file.
+#[derive(Clone, Debug)]
+pub(super) struct Cancellation<'a> {
+    pub(super) sender: &'a DeviceId,
+    pub(super) recipient: &'a DeviceId,
+    pub(super) sent_at: RequestTime,
+    /// Time for which the relay remembers the id of the message that announced the file.
+    pub(super) dedup_window: Duration,
+}
+
 /// Cancels the file for one recipient, or entirely if it has no recipients yet. The file is deleted
 /// once no recipient remains. Returns `true` if anything was cancelled.
 pub(super) fn cancel_for_recipient(
     txn: &mut Transaction<'_>,
-    sender: &DeviceId,
-    recipient: &DeviceId,
+    &Cancellation { sender, recipient, sent_at, dedup_window }: &Cancellation<'_>,
 ) -> Result<bool, TxnError> {
     let file = txn.get::<FileRow>("")?.filter(|file| !file.is_deleting && file.sender == *sender);
-    let Some(file) = file else { return Ok(false) };
+    let Some(mut file) = file else { return Ok(false) };
     let mut remaining_recipients = list_recipients(txn)?;
     let has_no_recipients = remaining_recipients.is_empty();
     remaining_recipients.retain(|other| other.device != *recipient);
@@ -490,10 +519,55 @@ pub(super) fn cancel_for_recipient(
     }
     txn.delete(recipient_key(recipient));
     if remaining_recipients.is_empty() {
-        txn.put("", &FileRow { is_deleting: true, is_cancelled: true, ..file });
-        txn.set_timer("over", Duration::ZERO, &FileExpired);
+        end_attempt(txn, &mut file, sent_at)?;
+        let ttl_ms = u64::try_from(dedup_window.max(MIN_TOMBSTONE_TTL).as_millis());
+        let expires_ms = txn.shard_time()?.saturating_add(ttl_ms.unwrap_or(u64::MAX));
+        delete_file(txn, FileRow { is_cancelled: true, expires_ms, ..file })?;
     }
     Ok(true)
+}
+
+/// Deletes one batch of the file's chunks. Returns `true` if no chunks remain.
+pub(super) fn delete_chunk_batch(
+    txn: &mut Transaction<'_>,
+    file: &FileRow,
+) -> Result<bool, TxnError> {
+    let chunks = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], DELETE_BATCH_SIZE)?;
+    let freed: u64 = chunks.iter().map(|(_, chunk)| chunk.blob.bytes).sum();
+    let is_last_batch = chunks.len() < DELETE_BATCH_SIZE;
+    let update = UsageUpdate {
+        delta_bytes: -i64::try_from(freed).unwrap_or(i64::MAX),
+        is_deleted: is_last_batch && file.is_deleting,
+    };
+    txn.send_to_entity(&usage_entity(&file.sender), &update);
+    for (row_key, _) in chunks {
+        txn.delete(row_key);
+    }
+    Ok(is_last_batch)
+}
+
+/// Deletes the file. If it has many chunks, deletes one batch and sets a timer for the next.
+fn delete_file(txn: &mut Transaction<'_>, mut file: FileRow) -> Result<(), TxnError> {
+    file.is_deleting = true;
+    if !delete_chunk_batch(txn, &file)? {
+        txn.put("", &file);
+        txn.set_timer("over", Duration::ZERO, &FileExpired);
+        return Ok(());
+    }
+    for recipient in list_recipients(txn)? {
+        txn.delete(recipient_key(&recipient.device));
+    }
+    if file.is_cancelled {
+        // Keep a tombstone, so that a request that is still in flight cannot recreate the file.
+        // Erase the file's name, media type and upload id from it.
+        let remaining = remaining_ttl(txn, &file)?;
+        let (name, mime, upload_id) = Default::default();
+        txn.put("", &FileRow { name, mime, upload_id, is_cancelled: false, ..file });
+        txn.set_timer("over", remaining, &FileExpired);
+    } else {
+        txn.delete("");
+    }
+    Ok(())
 }
 
 /// Entity handler that deletes a file when it expires.
@@ -510,32 +584,8 @@ impl EntityHandler for FileHandler {
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
         let FileExpired = message.decode()?;
-        let Some(mut file) = txn.get::<FileRow>("")? else { return Ok(()) };
-        let chunks = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], DELETE_BATCH_SIZE)?;
-        let freed: u64 = chunks.iter().map(|(_, chunk)| chunk.blob.bytes).sum();
-        let is_last_batch = chunks.len() < DELETE_BATCH_SIZE;
-        let update = UsageUpdate { delta_bytes: -i64::try_from(freed)?, is_deleted: is_last_batch };
-        txn.send_to_entity(&usage_entity(&file.sender), &update);
-        for (row_key, _) in chunks {
-            txn.delete(row_key);
-        }
-        if !is_last_batch {
-            file.is_deleting = true;
-            txn.put("", &file);
-            txn.set_timer("over", Duration::ZERO, &FileExpired);
-            return Ok(());
-        }
-        for recipient in list_recipients(txn)? {
-            txn.delete(recipient_key(&recipient.device));
-        }
-        if file.is_cancelled {
-            // Keep a row for the cancelled file for a while, so that a retried upload cannot
-            // recreate it. Erase the file's name, media type and upload id from that row.
-            let (name, mime, upload_id) = Default::default();
-            txn.put("", &FileRow { name, mime, upload_id, is_cancelled: false, ..file });
-            txn.set_timer("over", CANCELLED_TOMBSTONE_TTL, &FileExpired);
-        } else {
-            txn.delete("");
+        if let Some(file) = txn.get("")? {
+            delete_file(txn, file)?;
         }
         Ok(())
     }
@@ -543,10 +593,14 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage};
+    use heliograph_cluster_api::{
+        BASELINE_FEATURES,
+        entities::{ChangeSet, EntityId, OutboxMessage},
+    };
     use heliograph_testkit::TestEntity;
 
     use super::*;
+    use crate::files::attempts::discard_attempt;
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -568,6 +622,7 @@ mod tests {
             index,
             bytes: 10,
             hash: [index as u8; 16],
+            sent_at: RequestTime::default(),
             attributes: FileAttributes {
                 recipient: recipient.map(device),
                 name: None,
@@ -603,7 +658,7 @@ mod tests {
             return Vec::new();
         };
         let notify = |recipient: &DeviceId| {
-            file.transact(|txn| mark_notified(txn, recipient)).unwrap();
+            file.transact(|txn| mark_notified(txn, recipient, &pending.message_id)).unwrap();
             (recipient.as_str().to_owned(), pending.extra_fields.clone())
         };
         pending.recipients.iter().map(notify).collect()
@@ -646,11 +701,11 @@ mod tests {
         );
         assert_eq!((notify_recipients(&mut file), usage_delta(&change)), (vec![], 10));
         assert_eq!(
-            file.transact(|txn| missing_chunks(txn, 3, 3)).unwrap().0,
+            file.transact(|txn| missing_chunks(txn, 3, false)).unwrap().0,
             [1, 2],
             "missing indexes should start at 1 for a client that counts from 1"
         );
-        assert_eq!(file.transact(|txn| missing_chunks(txn, 3, 2)).unwrap().0, [0, 1, 2]);
+        assert_eq!(file.transact(|txn| missing_chunks(txn, 3, true)).unwrap().0, [0, 1, 2]);
 
         let duplicate = incoming_chunk(3, 3, None);
         let (progress, change) =
@@ -732,8 +787,9 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_or_oversized_chunk_is_rejected() {
+    fn conflicting_or_oversized_chunk_is_rejected_during_upgrade() {
         let mut file = TestEntity::new(entity());
+        file.features = BASELINE_FEATURES;
         upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
         let other = IncomingChunk { hash: [9; 16], ..incoming_chunk(0, 2, None) };
         assert_eq!(upload(&mut file, &other).map(drop), Err(FileError::Conflict));
@@ -834,7 +890,7 @@ mod tests {
         upload(&mut file, &incoming_chunk(0, 2, Some("bob"))).unwrap();
         upload(&mut file, &incoming_chunk(0, 2, Some("carol"))).unwrap();
         let cancel = |file: &mut TestEntity, name: &DeviceId, recipient: &DeviceId| {
-            file.transact(|txn| cancel_for_recipient(txn, name, recipient)).unwrap().0
+            try_cancel(file, name, recipient).0
         };
         assert!(
             !cancel(&mut file, &bob, &carol),
@@ -848,20 +904,60 @@ mod tests {
             1,
             "the remaining recipient should be notified of the complete file"
         );
-        assert!(cancel(&mut file, &alice, &bob) && !cancel(&mut file, &alice, &bob));
+        assert_eq!(usage_delta(&try_cancel(&mut file, &alice, &bob).1), -20);
+        assert!(!cancel(&mut file, &alice, &bob));
         let expiry =
             EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
-        let ((), change) = file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
-        assert_eq!(usage_delta(&change), -20);
-        assert_eq!(
-            upload(&mut file, &incoming_chunk(0, 2, None)).map(drop),
-            Err(FileError::Expired)
-        );
         file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
 
         // The sender can also cancel a file that was uploaded without a recipient.
         upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
         assert!(cancel(&mut file, &alice, &bob));
+    }
+
+    fn try_cancel(
+        file: &mut TestEntity,
+        sender: &DeviceId,
+        recipient: &DeviceId,
+    ) -> (bool, ChangeSet) {
+        let (sent_at, dedup_window) = (RequestTime::default(), Duration::from_millis(2 * DAY_MS));
+        let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
+        file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap()
+    }
+
+    #[test]
+    fn tombstone_outlasts_dedup_window_and_is_not_replaced_as_it_expires() {
+        let mut file = TestEntity::new(entity());
+        let chunk = incoming_chunk(0, 2, Some("bob"));
+        upload(&mut file, &chunk).unwrap();
+        assert_eq!(
+            expiry_days(&try_cancel(&mut file, &device("alice"), &device("bob")).1),
+            Some(2)
+        );
+        file.features = BASELINE_FEATURES;
+        assert_eq!(upload(&mut file, &chunk).map(drop), Err(FileError::Expired));
+        file.features = u64::MAX;
+        file.now_ms += 2 * DAY_MS - 1;
+        assert_eq!(upload(&mut file, &chunk).map(drop), Err(FileError::Busy));
+    }
+
+    #[test]
+    fn large_attempt_is_discarded_in_batches_before_a_new_chunk_is_stored() {
+        let mut file = TestEntity::new(entity());
+        let stored = 2 * DELETE_BATCH_SIZE as u32 + 1;
+        for index in 0..stored {
+            upload(&mut file, &incoming_chunk(index, stored + 1, Some("bob"))).unwrap();
+        }
+        let (new, mut freed) = (incoming_chunk(0, 1, None), 0);
+        for _ in 0..3 {
+            assert_eq!(upload(&mut file, &new).map(drop), Err(FileError::NewAttempt));
+            let ((), change) = file.transact(|txn| discard_attempt(txn, &new)).unwrap();
+            freed -= usage_delta(&change);
+        }
+        assert_eq!(freed, 10 * i64::from(stored));
+        assert!(upload(&mut file, &new).unwrap().0.is_complete);
+        assert_eq!(file.transact(list_blobs).unwrap().0.len(), 1);
+        assert_eq!(notify_recipients(&mut file).len(), 1, "the file should keep its recipient");
     }
 }

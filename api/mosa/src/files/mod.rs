@@ -3,6 +3,7 @@
 //! Each file is an entity that stores its chunks as blobs. The sender and the recipients can
 //! download it until it expires. A file expires sooner once all recipients have downloaded it.
 
+mod attempts;
 mod chunk_store;
 pub(crate) mod download;
 mod lifecycle;

@@ -1,10 +1,14 @@
 //! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row},
+    Feature,
+    entities::{EntityId, EntityKind, Row, Since},
     model::{Blob, DeviceId, MessageId, Priority},
 };
+use http::HeaderMap;
 use serde::{Deserialize, Serialize};
+
+use crate::wire::headers::timestamp_seconds;
 
 /// Entity kind of a file. The key is the file id, which is 32 hex digits.
 pub(super) const FILE_KIND: EntityKind = EntityKind(3);
@@ -36,20 +40,73 @@ pub(super) struct FileRow {
     pub(super) expires_ms: u64,
     /// Whether the file is being deleted.
     pub(super) is_deleting: bool,
-    /// Whether the sender cancelled the file. A cancelled file's id is blocked for a while.
+    /// Whether the sender cancelled the file and its chunks are still being deleted.
     pub(super) is_cancelled: bool,
     /// Whether the sender requested a delivery receipt.
     pub(super) wants_receipt: bool,
     /// Whether the file has no recipients yet.
     #[serde(default)]
     pub(super) is_unaddressed: bool,
+    /// State that keeps the sender's upload attempts apart.
+    #[serde(default)]
+    pub(super) attempts: Attempts,
 }
-impl Row for FileRow {}
+impl Row for FileRow {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 14, feature: Feature::MosaRevision2.bit() }];
+}
+
+/// The attempts to upload one file. See [`super::attempts`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attempts {
+    /// Time of the latest request that stored a chunk or ended an attempt.
+    pub(super) last_request: RequestTime,
+    /// The attempt before the current one, if the sender has started over.
+    pub(super) previous: Option<PreviousAttempt>,
+    /// Whether chunks of the previous attempt remain to be deleted.
+    pub(super) is_discarding: bool,
+}
+
+/// An upload attempt that the sender has abandoned or cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PreviousAttempt {
+    pub(super) total_chunks: u32,
+    /// Whether the sender is known to number its chunks from 0.
+    pub(super) is_zero_based: bool,
+    /// Time of the request that ended the attempt.
+    pub(super) ended_at: RequestTime,
+}
+
+/// Orders the requests of one client by the time at which the client sent them.
+///
+/// The client's own timestamp is not affected by network delays. It has a resolution of 1 s, so the
+/// arrival time of the request's headers breaks ties.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct RequestTime {
+    client_seconds: u64,
+    arrival_ms: u64,
+}
+
+impl RequestTime {
+    /// Returns the time of a request whose `headers` arrived at `arrival_ms`.
+    pub(super) fn new(headers: &HeaderMap, arrival_ms: u64) -> Self {
+        Self { client_seconds: timestamp_seconds(headers).unwrap_or(arrival_ms / 1000), arrival_ms }
+    }
+}
 
 impl FileRow {
     /// Returns the file's ETag, which differs from that of a later file with the same id.
     pub(super) fn etag(&self, entity: &EntityId) -> String {
-        format!("{}-{:x}", entity.key.as_str(), self.expires_ms)
+        let etag = format!("{}-{:x}", entity.key.as_str(), self.expires_ms);
+        match self.attempts.previous {
+            Some(previous) => format!("{etag}-{:x}", previous.ended_at.arrival_ms),
+            None => etag,
+        }
+    }
+
+    /// Returns `true` if the row only records that the file was cancelled and deleted.
+    pub(super) fn is_tombstone(&self) -> bool {
+        self.upload_id.is_empty()
     }
 
     /// Returns `true` if all chunks have arrived and the file is not being deleted.

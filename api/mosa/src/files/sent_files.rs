@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, MessageRef, MessageStatus, Messaging,
+    Cluster, Env, MessageRef, MessageStatus, Relay,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
 use heliograph_server::Problem;
+use http::HeaderMap;
 use tokio::time::Instant;
 
 use super::{
-    lifecycle::cancel_for_recipient,
-    rows::{self, FileRow},
+    lifecycle::{Cancellation, cancel_for_recipient},
+    rows::{self, FileRow, RequestTime},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
     usage::{DROP_BATCH_SIZE, read_usage, set_banned},
@@ -21,8 +22,9 @@ use crate::{config::MosaConfig, timeout::RequestTimeout};
 
 /// Looks up, cancels and deletes the files that devices have sent.
 pub(crate) struct SentFiles {
-    relay: Arc<dyn Messaging>,
+    relay: Arc<dyn Relay>,
     entities: Entities,
+    env: Env,
     timeout: RequestTimeout,
 }
 
@@ -31,6 +33,7 @@ impl SentFiles {
         Self {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),
         }
     }
@@ -47,16 +50,30 @@ impl SentFiles {
         [rows::file_entity(message_id.as_str())].into_iter().chain(derived).flatten().collect()
     }
 
+    async fn find_file(
+        &self,
+        file: &EntityId,
+        sender: &DeviceId,
+    ) -> Result<Option<FileRow>, Problem> {
+        let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
+        let row = self.entities.read(file, self.timeout.deadline(), read).await?;
+        Ok(row.filter(|row| row.sender == *sender))
+    }
+
     /// Returns the delivery status of the message that announces a file.
     pub(crate) async fn file_status(
         &self,
         message: &MessageRef,
     ) -> Result<Option<MessageStatus>, Problem> {
         for file in self.candidate_files(message) {
-            let status = self
-                .relay
-                .message_status(notification_ref(&file, message), self.timeout.deadline())
-                .await?;
+            let row = self.find_file(&file, &message.sender).await?;
+            // A file that has expired has no row, but the relay may still know the announcement.
+            let message_id = row.map_or_else(
+                || MessageId::new(file.key.as_str()).expect("hex digits are a valid message id"),
+                |row| row.message_id,
+            );
+            let announcement = MessageRef { message_id, ..message.clone() };
+            let status = self.relay.message_status(announcement, self.timeout.deadline()).await?;
             if status.is_some() {
                 return Ok(status);
             }
@@ -69,21 +86,20 @@ impl SentFiles {
     pub(crate) async fn cancel_file(
         &self,
         message: &MessageRef,
+        headers: &HeaderMap,
     ) -> Result<Option<MessageStatus>, Problem> {
+        let sent_at = RequestTime::new(headers, self.env.clock.wall_ms());
+        let MessageRef { sender, recipient, .. } = message;
+        let dedup_window = self.relay.client_policy().dedup_window;
+        let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
         let mut result = None;
         for file in self.candidate_files(message) {
-            let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
-            let found = self.entities.read(&file, self.timeout.deadline(), read).await?;
-            if found.is_none_or(|found| found.sender != message.sender) {
-                continue;
-            }
-            let cancel =
-                || self.relay.cancel(notification_ref(&file, message), self.timeout.deadline());
+            let Some(row) = self.find_file(&file, sender).await? else { continue };
+            let announcement = MessageRef { message_id: row.message_id, ..message.clone() };
+            let cancel = || self.relay.cancel(announcement.clone(), self.timeout.deadline());
             let mut status = cancel().await?;
             if matches!(status, None | Some(MessageStatus::Cancelled)) {
-                let op = |txn: &mut Transaction<'_>| {
-                    cancel_for_recipient(txn, &message.sender, &message.recipient)
-                };
+                let op = |txn: &mut Transaction<'_>| cancel_for_recipient(txn, &cancellation);
                 let (idempotency_key, deadline) =
                     (self.entities.new_idempotency_key(), self.timeout.deadline());
                 if self.entities.transact(&file, idempotency_key, deadline, op).await? {
@@ -128,10 +144,4 @@ impl SentFiles {
             }
         }
     }
-}
-
-/// Returns a reference to the message that announces a file to its recipient.
-fn notification_ref(file: &EntityId, message: &MessageRef) -> MessageRef {
-    let message_id = MessageId::new(file.key.as_str()).expect("hex digits are a valid message id");
-    MessageRef { message_id, ..message.clone() }
 }

@@ -116,9 +116,10 @@ impl FileStore {
         let (file, bytes) = (file.key.as_str(), quota_check.bytes);
         for _ in 0..MAX_ATTEMPTS {
             let read = |txn: &mut Transaction<'_>| txn.get::<ChargedFiles>("");
-            let others =
+            let mut others =
                 self.entities.read(&entity, self.deadline(), read).await?.unwrap_or_default();
-            if others.0.contains_key(file) {
+            // A larger file may have replaced a cancelled file with the same id.
+            if others.0.remove(file).is_some_and(|charged| charged == bytes) {
                 return Ok(());
             }
             if others.0.len() >= MAX_FILES {

@@ -8,7 +8,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     ClientPolicy, Cluster, Env, NodeInfo, Principal,
-    entities::{Entities, EntityId, Transaction},
+    entities::{Entities, EntityId},
     model::{DeviceId, MessageId},
 };
 use heliograph_mosa_wire::{
@@ -19,17 +19,15 @@ use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody};
 use http::{Method, StatusCode};
 
 use super::{
-    lifecycle::{FileAttributes, FileError, IncomingChunk, UploadProgress, missing_chunks},
-    rows::{self, FileId},
+    lifecycle::{FileAttributes, FileError, IncomingChunk, UploadProgress},
+    rows::{self, FileId, RequestTime},
     upload_matcher::chunked_file_id,
 };
 use crate::{
     codes::{self, SendProblems},
-    config::MosaConfig,
     devices::contacts::ContactService,
     files::FileStore,
     request_checks::{Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
-    timeout::RequestTimeout,
     wire::{
         fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
         message::{parse_ttl, send_receipt},
@@ -51,7 +49,6 @@ pub(crate) struct UploadService {
     relay: Arc<dyn NodeInfo>,
     entities: Entities,
     env: Env,
-    timeout: RequestTimeout,
     authorizer: Arc<Authorizer>,
     contacts: Arc<ContactService>,
     file_store: FileStore,
@@ -60,7 +57,6 @@ pub(crate) struct UploadService {
 impl UploadService {
     pub(crate) fn new(
         cluster: &Cluster,
-        config: &MosaConfig,
         authorizer: &Arc<Authorizer>,
         contacts: &Arc<ContactService>,
         file_store: FileStore,
@@ -69,7 +65,6 @@ impl UploadService {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
             authorizer: Arc::clone(authorizer),
             contacts: Arc::clone(contacts),
             file_store,
@@ -114,7 +109,7 @@ impl UploadService {
     responses(
         (status = 202, body = SentFile, description = "The file is on disk on a majority"),
         HeaderProblems, KeyProblems, BodyProblems, SendProblems, codes::SWITCHED_OFF,
-        codes::FILE_GONE, codes::FILES_FULL,
+        codes::FILE_GONE, codes::UPLOAD_SUPERSEDED, codes::FILES_FULL,
     ),
 )]
 pub(crate) async fn send_file(
@@ -122,6 +117,7 @@ pub(crate) async fn send_file(
     client: ClientContext,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<SentFile>), Problem> {
+    let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
     let policy = service.relay.client_policy();
     let OutgoingFile { recipient_id: recipient, metadata, file_data: data } =
@@ -141,6 +137,7 @@ pub(crate) async fn send_file(
         index: 0,
         bytes: data.len() as u64,
         hash: hash_chunk(&data),
+        sent_at,
         attributes: attributes(metadata, Some(recipient), &policy),
     };
     drop(body);
@@ -153,6 +150,9 @@ pub(crate) async fn send_file(
 ///
 /// Chunks may be sent in any order, to any node, and retried. The `chunks_missing` problem lists
 /// the indexes of the missing chunks in `missing`.
+///
+/// To start over, send the file again from its first chunk, in order. A chunk that contradicts an
+/// incomplete upload discards the stored chunks.
 #[utoipa::path(
     post, path = "/api/v1/files/chunk", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -160,7 +160,8 @@ pub(crate) async fn send_file(
     responses(
         (status = 200, body = UploadStatus, description = "The chunk is on disk on a majority"),
         HeaderProblems, KeyProblems, BodyProblems, SendProblems, codes::SWITCHED_OFF,
-        codes::FILE_GONE, codes::FILES_FULL, codes::CHUNKS_MISSING, codes::RECIPIENTS_MAX,
+        codes::FILE_GONE, codes::UPLOAD_SUPERSEDED, codes::FILES_FULL, codes::CHUNKS_MISSING,
+        codes::RECIPIENTS_MAX,
     ),
 )]
 pub(crate) async fn send_chunk(
@@ -168,6 +169,7 @@ pub(crate) async fn send_chunk(
     client: ClientContext,
     body: RequestBody,
 ) -> Result<Json<UploadStatus>, Problem> {
+    let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
     let (principal, body) = service.authorize_upload(&client, body).await?;
     let policy = service.relay.client_policy();
     let Chunk { total_chunks, chunk_index, recipient_id, is_last, metadata, chunk_data: data } =
@@ -190,15 +192,17 @@ pub(crate) async fn send_chunk(
         index: chunk_index,
         bytes: data.len() as u64,
         hash: hash_chunk(&data),
+        sent_at,
         attributes: attributes(metadata, recipient_id, &policy),
     };
     drop(body);
     let progress = service.store_chunk(&client, &id, chunk, data).await?;
     if is_last && !progress.is_complete {
-        let op = |txn: &mut Transaction<'_>| missing_chunks(txn, total_chunks, chunk_index);
-        let missing =
-            service.entities.read(&expect_file_entity(&id), service.timeout.deadline(), op).await?;
-        return Err(Problem::from(codes::CHUNKS_MISSING).extension("missing", missing));
+        let (file, is_zero_based) = (expect_file_entity(&id), chunk_index != total_chunks);
+        return Err(service
+            .file_store
+            .missing_chunks_problem(&file, total_chunks, is_zero_based)
+            .await);
     }
     Ok(Json(UploadStatus {
         success: true,
@@ -328,6 +332,11 @@ impl From<FileError> for Problem {
     fn from(error: FileError) -> Self {
         match error {
             FileError::Conflict => codes::MESSAGE_CONFLICT.into(),
+            FileError::Superseded => codes::UPLOAD_SUPERSEDED.into(),
+            // The first two occur only if another request restarted the upload concurrently.
+            FileError::NewAttempt | FileError::OutOfOrder { .. } | FileError::Busy => {
+                codes::UNAVAILABLE.into()
+            }
             FileError::TooLarge => codes::CONTENT_TOO_LARGE.into(),
             FileError::TooManyRecipients => codes::RECIPIENTS_MAX.into(),
             FileError::Expired => codes::FILE_GONE.into(),

@@ -16,7 +16,7 @@ use heliograph_mosa_wire::messages::{
 use heliograph_server::{
     ClientContext, DrainController, FieldError, Json, LimitPolicy, Problem, bytes_response,
 };
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use crate::{
@@ -291,10 +291,11 @@ pub(crate) async fn cancel_message(
     Authorized(caller): Authorized,
     id: LastParam,
     RawQuery(query): RawQuery,
+    headers: HeaderMap,
 ) -> Result<Json<DeliveryStatus>, Problem> {
     let message = parse_message_ref(caller.device, &id, query.as_deref())?;
     let status = service.relay.cancel(message.clone(), service.timeout.deadline()).await?;
-    let file_status = service.sent_files.cancel_file(&message).await?;
+    let file_status = service.sent_files.cancel_file(&message, &headers).await?;
     delivery_status(message, status.or(file_status))
 }
 

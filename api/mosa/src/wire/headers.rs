@@ -66,17 +66,20 @@ pub(crate) fn check_timestamp(
     let value = headers.get(TIMESTAMP_HEADER).ok_or_else(|| reject(codes::TIMESTAMP_MISSING))?;
     let invalid = || reject(codes::TIMESTAMP_INVALID);
     let text = value.to_str().map_err(|_| invalid())?;
-    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(invalid());
-    }
-    let seconds: u64 = text.parse().map_err(|_| invalid())?;
-    // Some clients send the timestamp in milliseconds instead of seconds. Such a value has 13
-    // digits.
-    let seconds = if text.len() == 13 { seconds / 1000 } else { seconds };
+    let seconds = timestamp_seconds(headers).ok_or_else(invalid)?;
     if seconds.abs_diff(now) > max_skew.as_secs() {
         return Err(reject(codes::TIMESTAMP_SKEWED));
     }
     Ok(text)
+}
+
+/// Returns the value of `X-MOSA-Timestamp` in Unix seconds, or `None` if it is missing or invalid.
+pub(crate) fn timestamp_seconds(headers: &HeaderMap) -> Option<u64> {
+    let text = headers.get(TIMESTAMP_HEADER)?.to_str().ok()?;
+    let number: u64 = text.parse().ok().filter(|_| !text.starts_with('+'))?;
+    // Some clients send the timestamp in milliseconds instead of seconds. Such a value has 13
+    // digits.
+    Some(if text.len() == 13 { number / 1000 } else { number })
 }
 
 #[cfg(test)]

@@ -10,15 +10,15 @@ use super::support::{
     http::{Response, get, post, request},
 };
 
-const SEND: &str = "/api/v1/files/send";
-const CHUNK: &str = "/api/v1/files/chunk";
+pub(super) const SEND: &str = "/api/v1/files/send";
+pub(super) const CHUNK: &str = "/api/v1/files/chunk";
 
 /// Returns `bytes` bytes of test data in which no two chunks are equal.
 fn content(bytes: usize) -> Vec<u8> {
     (0..bytes as u32).flat_map(|number| number.to_le_bytes()).take(bytes).collect()
 }
 
-fn file(data: &[u8]) -> Value {
+pub(super) fn file(data: &[u8]) -> Value {
     json!({
         "recipient_id": "bob",
         "message_id": "m",
@@ -28,7 +28,7 @@ fn file(data: &[u8]) -> Value {
     })
 }
 
-fn chunk(index: usize, total: usize, data: &[u8]) -> Value {
+pub(super) fn chunk(index: usize, total: usize, data: &[u8]) -> Value {
     json!({
         "message_id": "video",
         "chunk_index": index,
@@ -38,13 +38,18 @@ fn chunk(index: usize, total: usize, data: &[u8]) -> Value {
     })
 }
 
-async fn receive_messages(server: &TestServer, key: &ApiKey) -> Vec<Value> {
+pub(super) async fn receive_messages(server: &TestServer, key: &ApiKey) -> Vec<Value> {
     let response = get("/api/v1/messages/receive/bob").bearer(key).send(server.address).await;
     response.json().as_array().unwrap().clone()
 }
 
 /// Downloads a file by URL like a generic HTTP client, without the MOSA timestamp header.
-async fn download(server: &TestServer, key: &ApiKey, url: &str, range: &str) -> Response {
+pub(super) async fn download(
+    server: &TestServer,
+    key: &ApiKey,
+    url: &str,
+    range: &str,
+) -> Response {
     let path = url
         .strip_prefix("http://gateway.test")
         .expect("the file URL should use the host from the request");
@@ -182,7 +187,12 @@ async fn unknown_message_fields_are_forwarded_to_recipient() {
     assert!(notification.get("file_id").is_none() && notification["timestamp"] != 7);
 }
 
-async fn status_request(server: &TestServer, key: &ApiKey, method: &str, id: &str) -> Response {
+pub(super) async fn status_request(
+    server: &TestServer,
+    key: &ApiKey,
+    method: &str,
+    id: &str,
+) -> Response {
     let path = match method {
         "GET" => format!("/api/v1/messages/{id}/status?recipient_id=bob"),
         _ => format!("/api/v1/messages/{id}?recipient_id=bob"),
@@ -242,14 +252,6 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
         assert_eq!(cancelled.json()["status"], "cancelled", "{id}: {cancelled:?}");
     }
     assert_eq!(receive_messages(&server, &bob).await.len(), 0);
-    assert_eq!(
-        post(SEND, &photo).bearer(&alice).send(server.address).await.problem_code(),
-        "file_expired"
-    );
-    assert_eq!(
-        post(CHUNK, &part).bearer(&alice).send(server.address).await.problem_code(),
-        "file_expired"
-    );
     assert_eq!(
         status_request(&server, &alice, "DELETE", "nothing").await.problem_code(),
         "message_unknown"

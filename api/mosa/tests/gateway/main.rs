@@ -30,4 +30,5 @@ mod socket;
 mod socket_close;
 mod sse;
 mod support;
+mod upload_restart;
 mod websocket_reference;
