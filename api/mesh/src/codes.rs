@@ -63,9 +63,9 @@ heliograph_server::codes! {
     PACKET_ID_IN_USE = 409 "packet_id_in_use", "The packet id is already in use",
         "Every radio packet needs its own id. Reserve new ids at /api/v1/mesh/packet-ids, and \
          encrypt the message again with them.";
-    /// The message cannot be deleted because it has not been transmitted yet.
-    MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway to transmit it", "Wait until the message is transmitted or has failed, then delete it. If no gateway \
-         transmits the message within a day, it fails and no longer counts toward your quota.";
+    /// The message cannot be deleted because its delivery is still in progress.
+    MESSAGE_PENDING = 409 "message_pending", "The message is still being delivered", "Wait until the message is delivered or has failed, then delete it. If the radio does not \
+         acknowledge the message within a day, it fails and no longer counts toward your quota.";
     /// The message is plaintext, but none of the gateways in range of the radio can send plaintext.
     MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted",
         "This radio can be reached only with encrypted messages, so its `takes_texts` field is \

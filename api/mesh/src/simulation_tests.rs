@@ -198,9 +198,10 @@ fn check_lifecycle(row: &MessageRow) -> bool {
     // changes `Failed` to `Delivered`.
     assert!(matches!(tail, [_] | [MessageState::Failed, MessageState::Delivered]), "{states:?}");
     assert!(row.history.is_sorted_by_key(|(_, at)| *at), "{states:?}");
-    let was_transmitted = states.contains(&MessageState::Transmitted);
-    assert_eq!(row.charged_period.is_some(), was_transmitted, "{states:?} {:?}", row.reason);
-    was_transmitted
+    let is_charged = !states.contains(&MessageState::Failed);
+    assert_eq!(row.charged_period.is_some(), is_charged, "{states:?} {:?}", row.reason);
+    assert_eq!(row.is_refunded, !is_charged, "{states:?} {:?}", row.reason);
+    is_charged
 }
 
 #[test]

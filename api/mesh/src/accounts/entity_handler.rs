@@ -41,6 +41,9 @@ fn handle_message(
         AccountMessage::DelayChanged(id, is_delayed) => {
             messages::send_and_receive::on_delay_changed(txn, &id, is_delayed)
         }
+        AccountMessage::WaitingForRadio(id) => {
+            messages::send_and_receive::on_waiting_for_radio(txn, &id)
+        }
         AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
         AccountMessage::ExpireChallenge(nonce) => {
             txn.delete(format!("s/{nonce}"));

@@ -221,6 +221,7 @@ impl ConnectedGateway {
             || self.is_announced_for_all_jobs(self.service_node.number().await?, &schedule);
         let service =
             if is_announced { None } else { Some(self.service_node.announcement().await?) };
+        self.allocate_announcement_ids(&schedule).await;
         self.scheduler.lock().set_schedule(schedule, service);
         Ok(())
     }
@@ -230,6 +231,20 @@ impl ConnectedGateway {
         let mut channels = schedule.jobs.iter().map(|(_, job)| self.channels.for_radio(job.to));
         schedule.announced.contains(&sender)
             && !channels.any(|channel| self.channels.lacks_announcement(sender, channel))
+    }
+
+    /// Gives the scheduler a new packet id for each announcement that `schedule` repeats, because
+    /// radios drop a packet whose id they have seen.
+    async fn allocate_announcement_ids(&self, schedule: &TransmitSchedule) {
+        let senders = self.scheduler.lock().senders_without_announcement_id(schedule);
+        for sender in senders {
+            match self.uplink.allocate_announcement_id(sender).await {
+                Ok(Some(id)) => self.scheduler.lock().set_announcement_id(sender, id),
+                Ok(None) => {}
+                // An unavailable account must not stop the gateway. The job's own id is used.
+                Err(_) => return,
+            }
+        }
     }
 
     async fn on_envelope(&self, envelope: &Bytes) -> Result<(), ClusterError> {

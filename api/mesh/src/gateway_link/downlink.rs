@@ -71,6 +71,8 @@ pub(super) struct DownlinkScheduler {
     /// The name and public key of the relay's own mesh node, if the gateway still has to broadcast
     /// them. The broadcast is sent before the first encrypted message from a web user.
     service_sender: Option<Box<SenderInfo>>,
+    /// Unused packet ids for repeated announcements, by the sender's node number.
+    announcement_ids: BTreeMap<u32, u32>,
     /// The packets that were sent to the gateway and are not acknowledged yet, by id. Each value is
     /// the kind of packet and its estimated transmit time.
     in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
@@ -121,6 +123,24 @@ impl DownlinkScheduler {
     /// own mesh node.
     pub(super) fn has_service_announcement(&self) -> bool {
         self.service_sender.is_some()
+    }
+
+    /// Returns the senders that `schedule` announces again and that need a packet id for that.
+    /// Discards the ids that are no longer needed.
+    pub(super) fn senders_without_announcement_id(
+        &mut self,
+        schedule: &TransmitSchedule,
+    ) -> BTreeSet<u32> {
+        let jobs = schedule.jobs.iter().filter(|(_, job)| job.needs_announcement);
+        let mut senders: BTreeSet<_> = jobs.map(|(_, job)| job.sender.number).collect();
+        senders.retain(|sender| !schedule.announced.contains(sender));
+        self.announcement_ids.retain(|sender, _| senders.remove(sender));
+        senders
+    }
+
+    /// Sets the packet id of the next announcement of `sender`.
+    pub(super) fn set_announcement_id(&mut self, sender: u32, packet_id: u32) {
+        self.announcement_ids.insert(sender, packet_id);
     }
 
     /// Replaces the list of messages that the gateway should transmit next. Called after the
@@ -240,8 +260,11 @@ impl DownlinkScheduler {
             let unannounced = service_sender
                 .map(|sender| *sender)
                 .or_else(|| is_unannounced(&job.sender).then(|| job.sender.clone()));
-            if let Some(unannounced) = unannounced {
+            if let Some(mut unannounced) = unannounced {
                 channels.record_announcement(unannounced.number, served, announced);
+                if let Some(packet_id) = self.announcement_ids.remove(&unannounced.number) {
+                    unannounced.announcement_id = packet_id;
+                }
                 self.schedule.announced.push(unannounced.number);
                 let announcement = packets::announcement_envelope(&unannounced, &served.channel);
                 return (

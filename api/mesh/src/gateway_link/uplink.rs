@@ -21,7 +21,7 @@ use crate::{
     gateways::jobs_and_neighbors,
     messages::{self, send_and_receive::InboundMessage},
     model::{
-        account::{SERVICE_ACCOUNT, account_entity},
+        account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
         gateway::{NeighborRow, gateway_entity},
         message::{PacketContent, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
@@ -37,7 +37,8 @@ use crate::{
 };
 
 /// Minimum time between two writes that record that this gateway received a packet from the same
-/// radio. Packets with the radio's name or position are always recorded.
+/// radio. A packet is always recorded if it has the radio's name or position, or if a message waits
+/// for the radio.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum size of a gateway's cache of recent radios. The cache lists the radios from which the
 /// gateway recently received a packet.
@@ -140,7 +141,7 @@ impl UplinkHandler {
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
         let radio = match self.recent_radios.get(from) {
-            Some(radio) if !is_node_update => radio,
+            Some(radio) if !is_node_update && !self.is_awaited(from).await? => radio,
             _ => {
                 let record = |txn: &mut Transaction<'_>| {
                     nodes::radio_delivery::record_heard(txn, &payload, (rx, supports_text))
@@ -193,6 +194,24 @@ impl UplinkHandler {
             UplinkPayload::NodeInfo(_) | UplinkPayload::Other => None,
         };
         Ok(ack_id.filter(|_| wants_ack))
+    }
+
+    /// Returns `true` if a message waits for a gateway to hear `radio`.
+    async fn is_awaited(&self, radio: u32) -> Result<bool, ClusterError> {
+        let (entity, deadline) = (node_entity(radio), self.cluster.deadline());
+        self.cluster.entities.read(&entity, deadline, nodes::held_messages::is_radio_awaited).await
+    }
+
+    /// Allocates a packet id for an announcement of the web user `number`. Returns `None` if the
+    /// account was deleted.
+    pub(super) async fn allocate_announcement_id(
+        &self,
+        number: u32,
+    ) -> Result<Option<u32>, ClusterError> {
+        match self.node_owner(number).await?.filter(|owner| owner != DELETED_ACCOUNT) {
+            Some(owner) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
+            None => Ok(None),
+        }
     }
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that

@@ -12,6 +12,7 @@ use heliograph_cluster_api::{
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
 };
 
+use super::announcements;
 use crate::{
     channel_catalog::ChannelNumber,
     model::{
@@ -63,6 +64,9 @@ pub(crate) struct TransmitSchedule {
     pub(crate) jobs: Vec<(Bytes, TransmitJob)>,
     /// Node numbers of the web users whose name and public key the gateway has already broadcast.
     pub(crate) announced: Vec<u32>,
+    /// Node numbers of the web users who sent a message through the gateway in the last hour, but
+    /// who must be announced again.
+    pub(crate) stale_senders: Vec<u32>,
     /// Number of web users who sent a message through the gateway in the last hour.
     /// `MAX_ACTIVE_SENDERS` limits this number.
     pub(crate) active_senders: usize,
@@ -80,10 +84,11 @@ impl TransmitSchedule {
     /// different web users send through it per hour, so at least one of these conditions must hold:
     ///
     /// - The message is plaintext.
-    /// - The gateway has already broadcast the sender's name and key.
+    /// - The gateway has already broadcast the sender's name and key, or must repeat them.
     /// - Fewer than `MAX_ACTIVE_SENDERS` web users have sent through the gateway in the last hour.
     pub(crate) fn can_transmit(&self, job: &TransmitJob) -> bool {
-        let is_known = self.announced.contains(&job.sender.number);
+        let is_known = self.announced.contains(&job.sender.number)
+            || self.stale_senders.contains(&job.sender.number);
         self.active_senders < MAX_ACTIVE_SENDERS || is_known || !job.content.is_encrypted
     }
 }
@@ -164,7 +169,9 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
     let unexpired =
         announcements.iter().filter(|(_, AnnouncementRow(at_ms, _))| is_unexpired(*at_ms));
     let announced = unexpired.filter_map(|(key, _)| parse_hex_number(&key[2..])).collect();
+    let stale = announcements.iter().filter(|(_, row)| !is_unexpired(row.0) && is_active(row.1));
     let mut schedule = TransmitSchedule {
+        stale_senders: stale.filter_map(|(key, _)| parse_hex_number(&key[2..])).collect(),
         jobs: Vec::new(),
         announced,
         active_senders,
@@ -230,7 +237,7 @@ pub(crate) fn complete_job(
     txn.delete(key);
     txn.delete(format!("w/{}", job.delivery_id));
     txn.put(LastSenderRow::KEY, &LastSenderRow(job.sender.number));
-    let announcement_key = format!("a/{:08x}", job.sender.number);
+    let announcement_key = AnnouncementRow::key(job.sender.number);
     if let Some(AnnouncementRow(at_ms, _)) = txn.get(&announcement_key)? {
         let now = txn.now()?;
         txn.put(announcement_key, &AnnouncementRow(at_ms, now));
@@ -241,7 +248,7 @@ pub(crate) fn complete_job(
 /// Records that the gateway has broadcast the name and public key of the web user with node number
 /// `number`.
 pub(crate) fn record_announcement(txn: &mut Transaction<'_>, number: u32) -> Result<(), TxnError> {
-    let key = format!("a/{number:08x}");
+    let key = AnnouncementRow::key(number);
     let now = txn.now()?;
     txn.put(&key, &AnnouncementRow(now, now));
     txn.set_timer(&key, ANNOUNCEMENT_TTL, &GatewayMessage::ExpireRow(key.clone()));
@@ -308,8 +315,10 @@ pub(crate) fn neighbor_channels(
     Ok(entries.filter_map(|(key, row)| parse_hex_number(&key[2..]).zip(row.channel)).collect())
 }
 
-/// Stores the current time as this gateway's last login in the cluster-wide list of gateways.
+/// Stores the current time as this gateway's last login in the cluster-wide list of gateways. Web
+/// users are then announced again, because the gateway may have restarted.
 pub(crate) fn record_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    announcements::on_login(txn)?;
     let now = txn.wall_clock()?;
     txn.send_to_entity(&gateway_list_entity(), &LastLoginRow(now));
     Ok(())
@@ -335,11 +344,7 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
         return Ok(());
     }
     cancel_job(txn, job.delivery_id)?;
-    if job.needs_announcement {
-        // Forget that the sender's name and key were broadcast, so that the gateway broadcasts them
-        // again before this message.
-        txn.delete(format!("a/{:08x}", job.sender.number));
-    }
+    announcements::on_job_queued(txn, job)?;
     let mut queued = list_jobs(txn)?;
     queued.retain(|(_, candidate)| candidate.content.is_encrypted == job.content.is_encrypted);
     if queued.len() >= MAX_JOBS {

@@ -2,6 +2,7 @@
 //! this module tracks the messages to transmit and the radios in range.
 
 pub(crate) mod airtime;
+mod announcements;
 pub(crate) mod jobs_and_neighbors;
 pub(crate) mod routes;
 

@@ -22,7 +22,7 @@ pub(crate) enum DeleteOutcome {
     /// The message was deleted.
     #[serde(rename = "Done")]
     Deleted,
-    /// The message was not deleted, because it is still waiting for transmission. It is kept so
+    /// The message was not deleted, because its delivery is still in progress. It is kept so
     /// that the account's quota can be refunded if the message fails.
     #[serde(rename = "Waits")]
     StillQueued,
@@ -79,7 +79,7 @@ pub(crate) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), 
     Ok(())
 }
 
-/// Deletes a message at the user's request, unless it is still queued.
+/// Deletes a message at the user's request, unless its delivery is still in progress.
 pub(crate) fn delete_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -87,7 +87,7 @@ pub(crate) fn delete_message(
     let Some(row) = txn.get::<MessageRow>(message_key(id))? else {
         return Ok(DeleteOutcome::NotFound);
     };
-    if is_queued(&row) {
+    if is_in_progress(&row) {
         return Ok(DeleteOutcome::StillQueued);
     }
     txn.cancel_timer(message_key(id));
@@ -96,7 +96,7 @@ pub(crate) fn delete_message(
 }
 
 /// Deletes, in batches, the messages exchanged with the radio `node` that were created before
-/// sequence number `before_seq`. Messages that still wait for transmission are kept.
+/// sequence number `before_seq`. Messages whose delivery is still in progress are kept.
 pub(crate) fn delete_conversation(
     txn: &mut Transaction<'_>,
     node: u32,
@@ -116,8 +116,8 @@ pub(crate) fn delete_conversation(
     Ok(())
 }
 
-/// Returns `true` if the message still waits for transmission. If such a message fails, it is
-/// refunded to the account's quota.
-fn is_queued(row: &MessageRow) -> bool {
-    matches!(row.state(), MessageState::Pending | MessageState::Queued)
+/// Returns `true` if the message is neither delivered nor failed yet. If such a message fails, it
+/// is refunded to the account's quota.
+fn is_in_progress(row: &MessageRow) -> bool {
+    matches!(row.state(), MessageState::Pending | MessageState::Queued | MessageState::Transmitted)
 }

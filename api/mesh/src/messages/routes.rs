@@ -35,7 +35,8 @@ use crate::{
 };
 
 /// Maximum number of encrypted packets that a client can supply for one message. The first packet
-/// is sent first. Each further packet is sent only if the radio cannot decrypt the previous one.
+/// is sent first. Each further packet is sent only if the previous one cannot be decrypted or
+/// forwarded.
 const MAX_PACKETS_PER_MESSAGE: usize = 4;
 /// Valid sizes of an encrypted payload. Encryption adds 12 bytes for the tag and part of the nonce.
 const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
@@ -295,7 +296,7 @@ pub(crate) async fn get_message(
     Ok(Json(radio_message(&(id, row))))
 }
 
-/// Deletes a message, unless it still waits for a gateway to transmit it.
+/// Deletes a message, unless its delivery is still in progress.
 #[utoipa::path(
     delete, path = "/api/v1/mesh/messages/{message_id}", tag = "Mesh",
     operation_id = "delete_radio_message",

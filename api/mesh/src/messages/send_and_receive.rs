@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError, time_until},
+};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +56,7 @@ pub(crate) struct ValidatedSend {
     pub(crate) to: u32,
     /// Alternative packets for the message. Each packet contains the whole message under a
     /// different packet id. The packets are tried in order, and the next packet is sent only if the
-    /// radio cannot decrypt the previous packet.
+    /// previous packet cannot be decrypted or forwarded.
     pub(crate) contents: Vec<PacketContent>,
     /// Hop limit of the message: the maximum number of times that radios may forward it.
     pub(crate) hops: u8,
@@ -402,8 +405,8 @@ pub(crate) fn on_queued(
     })
 }
 
-/// Records a message's new delivery state. If the message failed before it was transmitted, it is
-/// refunded to the account's quota.
+/// Records a message's new delivery state. A failed message is refunded to the account's quota, and
+/// is not charged again if it is delivered later.
 pub(crate) fn on_state_changed(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -411,10 +414,12 @@ pub(crate) fn on_state_changed(
     reason: Option<FailureReason>,
     gateway: Option<u32>,
 ) -> Result<(), TxnError> {
+    let is_upgraded = txn.has_feature(Feature::MeshRevision2);
     update_message(txn, id, |account, row, now| {
         if state == MessageState::Failed {
-            refund(account, row);
+            refund(account, row, is_upgraded);
         }
+        row.is_waiting_for_radio &= state == MessageState::Transmitted;
         row.history.push((state, now));
         (row.reason, row.is_delayed) = (reason, false);
         row.gateway = gateway.or(row.gateway);
@@ -428,6 +433,15 @@ pub(crate) fn on_delay_changed(
     is_delayed: bool,
 ) -> Result<(), TxnError> {
     update_message(txn, id, |_, row, _| row.is_delayed = is_delayed)
+}
+
+/// Records that a message is held until a gateway hears the radio again.
+pub(crate) fn on_waiting_for_radio(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
+    // Each unanswered resend repeats this notification, which must not wake clients and webhooks.
+    if txn.get::<MessageRow>(message_key(id))?.is_some_and(|row| row.is_waiting_for_radio) {
+        return Ok(());
+    }
+    update_message(txn, id, |_, row, _| row.is_waiting_for_radio = true)
 }
 
 /// Updates a message if it still exists. `update` receives the current time in milliseconds.
@@ -449,17 +463,21 @@ fn update_message(
 }
 
 /// Refunds a failed message to its account. The rate limit is refunded if the message was never
-/// queued at a gateway. The monthly quota is refunded if the message was never transmitted.
-fn refund(account: &mut AccountRow, row: &mut MessageRow) {
+/// queued at a gateway. The monthly quota is refunded at most once.
+///
+/// Until the cluster `is_upgraded`, a transmitted message is not refunded, as in release 0.2.0.
+fn refund(account: &mut AccountRow, row: &mut MessageRow, is_upgraded: bool) {
     // If the message failed before it was queued at a gateway, stop counting it toward the
     // account's rate limit.
     if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
         account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }
-    // Refund the monthly quota only if no gateway ever transmitted the message.
     let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
-    if !was_transmitted && let Some(period) = row.charged_period.take() {
+    if (is_upgraded || !was_transmitted)
+        && let Some(period) = row.charged_period.take()
+    {
         plans::quota::refund_to_period(account, period);
+        row.is_refunded = is_upgraded;
     }
 }
 

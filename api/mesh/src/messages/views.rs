@@ -22,6 +22,8 @@ pub(crate) fn message_status(id: &str, row: &MessageRow) -> MessageStatus {
         direction: if row.rx.is_some() { Direction::In } else { Direction::Out },
         state: row.state(),
         is_delayed: row.is_delayed,
+        is_waiting_for_radio: row.is_waiting_for_radio,
+        is_refunded: row.is_refunded,
         states: states.collect(),
         at: row.history.first().map_or(0, |(_, at)| *at),
         seq: row.change_seq,

@@ -1,8 +1,8 @@
 //! The stored data of an account, and the internal messages that update it.
 
 use heliograph_cluster_api::{
-    Env,
-    entities::{EntityId, EntityKind, Row},
+    Env, Feature,
+    entities::{EntityId, EntityKind, Row, Since},
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -148,8 +148,13 @@ pub(crate) enum AccountMessage {
     /// sequence number. Only messages created before that sequence number are deleted.
     #[serde(rename = "Empty")]
     DeleteConversation(u32, u64),
+    /// The outgoing message with this id is held until a gateway hears the radio again.
+    WaitingForRadio(String),
 }
-impl Row for AccountMessage {}
+impl Row for AccountMessage {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 12, feature: Feature::MeshRevision2.bit() }];
+}
 
 /// A stored random secret that all cluster nodes share, such as the key that signs access tokens.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -101,6 +101,18 @@ impl Row for JobKeyRow {}
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
 impl Row for AnnouncementRow {}
 
+impl AnnouncementRow {
+    /// Returns the row key for the web user with node number `number`.
+    pub(crate) fn key(number: u32) -> String {
+        format!("a/{number:08x}")
+    }
+
+    /// Returns a copy whose broadcast has expired. The user still counts as an active sender.
+    pub(crate) fn to_stale(self) -> Self {
+        Self(0, self.1)
+    }
+}
+
 /// A radio that is in range of the gateway. Its row key is `h/{node number}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NeighborRow {

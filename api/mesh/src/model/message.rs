@@ -6,7 +6,10 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Row, Since, Transaction, TxnError},
+};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -102,8 +105,17 @@ pub(crate) struct MessageRow {
     /// The sequence number that the account gave this message when it last changed. Clients use the
     /// number to poll for changes.
     pub(crate) change_seq: u64,
+    /// Whether the message is held until a gateway hears the radio again.
+    #[serde(default)]
+    pub(crate) is_waiting_for_radio: bool,
+    /// Whether the message was charged to a quota and then refunded.
+    #[serde(default)]
+    pub(crate) is_refunded: bool,
 }
-impl Row for MessageRow {}
+impl Row for MessageRow {
+    const ADDITIONS: &'static [Since] =
+        &[Since { previous_count: 12, feature: Feature::MeshRevision2.bit() }];
+}
 
 impl MessageRow {
     /// Creates a message to or from the radio `node`. The message has no delivery states yet.
@@ -121,6 +133,8 @@ impl MessageRow {
             used_rate_limit: false,
             created_seq: 0,
             change_seq: 0,
+            is_waiting_for_radio: false,
+            is_refunded: false,
         }
     }
 

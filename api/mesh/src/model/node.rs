@@ -123,7 +123,7 @@ pub(crate) struct DeliveryRequest {
     pub(crate) sender: SenderInfo,
     /// Alternative packets for the message. Each packet contains the whole message under a
     /// different packet id. The packets are tried in order, and the next packet is sent only if the
-    /// radio cannot decrypt the previous packet.
+    /// previous packet cannot be decrypted or forwarded.
     pub(crate) contents: Vec<PacketContent>,
     /// Maximum number of radios that may forward the packet.
     pub(crate) hops: u8,
@@ -142,6 +142,18 @@ pub(crate) enum DeliveryPhase {
     /// acknowledges the message, it is marked as delivered.
     #[serde(rename = "Over")]
     Abandoned,
+}
+
+/// Whether a message that the radio has not acknowledged waits for the radio to be heard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HoldState {
+    /// The message is transmitted as soon as a gateway accepts it.
+    #[default]
+    NotHeld,
+    /// The message waits for the radio. Its phase is [`DeliveryPhase::AwaitingAck`].
+    Held,
+    /// The message was held and is being sent again. The radio's other held messages wait.
+    Resending,
 }
 
 /// The state of a message that is being delivered to a radio. It is stored with the radio's data,
@@ -169,6 +181,15 @@ pub(crate) struct PendingDelivery {
     /// The options that the sender chose for the message.
     #[serde(default)]
     pub(crate) options: SendOptions,
+    /// Whether the message is held until the radio is heard again.
+    #[serde(default)]
+    pub(crate) hold: HoldState,
+    /// Number of times that the message was resent because the radio was heard.
+    #[serde(default)]
+    pub(crate) resends: u32,
+    /// Orders the radio's messages by their time of arrival.
+    #[serde(default)]
+    pub(crate) position: u64,
 }
 impl Row for PendingDelivery {
     const ADDITIONS: &'static [Since] =
@@ -187,6 +208,9 @@ impl PendingDelivery {
             phase: DeliveryPhase::Queued,
             assigned_gateways: Vec::new(),
             options,
+            hold: HoldState::NotHeld,
+            resends: 0,
+            position: 0,
         }
     }
 }
@@ -244,6 +268,8 @@ pub(crate) enum NodeMessage {
     ExpireRadio,
     /// The same as `Deliver`, for a message whose options are not the default.
     DeliverWithOptions(DeliveryRequest, SendOptions),
+    /// Resends the radio's next held message, if a resend is due. A timer sends this message.
+    ResendHeld,
 }
 impl Row for NodeMessage {
     const ADDITIONS: &'static [Since] =

@@ -7,8 +7,8 @@ use heliograph_cluster_api::entities::Transaction;
 use crate::{
     model::{
         account::SERVICE_ACCOUNT,
-        gateway::{GatewayMessage, TransmitJob, gateway_entity},
-        node::{GatewaySighting, NodeMessage, NodeRow, PendingDelivery, store_delivery},
+        gateway::{AnnouncementRow, GatewayMessage, TransmitJob, gateway_entity},
+        node::{GatewaySighting, HoldState, NodeMessage, NodeRow, PendingDelivery, store_delivery},
     },
     packets::web_display_name,
 };
@@ -37,10 +37,25 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     sightings
 }
 
+/// Returns the gateways that heard the radio where it was last, and that can transmit `delivery`.
+/// The most recent gateway is first.
+pub(super) fn recent_sightings<'a>(
+    node: &'a NodeRow,
+    delivery: &PendingDelivery,
+) -> impl Iterator<Item = &'a GatewaySighting> + use<'a> {
+    let is_encrypted = delivery.request.is_encrypted();
+    let latest_ms = node.heard_by.first().map_or(0, |sighting| sighting.at_ms);
+    node.heard_by.iter().filter(move |sighting| {
+        latest_ms.saturating_sub(sighting.at_ms) < RECENCY_BUCKET.as_millis() as u64
+            && (is_encrypted || sighting.supports_text)
+    })
+}
+
 /// Queues the message at one more gateway: the best-ranked gateway that has not queued it yet.
 ///
 /// Each retransmission starts with a different gateway. A gateway may receive a radio's packets
-/// even though the radio cannot receive the gateway's packets.
+/// even though the radio cannot receive the gateway's packets. A held message is resent through the
+/// gateways that have just heard the radio.
 pub(super) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
@@ -48,9 +63,13 @@ pub(super) fn assign_next_gateway(
 ) {
     let delivery_id = delivery.request.delivery_id();
     let is_encrypted = delivery.request.is_encrypted();
-    let mut candidates = rank_gateways(&node.heard_by);
+    let is_resend = delivery.hold == HoldState::Resending;
+    let mut candidates =
+        if is_resend { node.heard_by.clone() } else { rank_gateways(&node.heard_by) };
     candidates.retain(|sighting| is_encrypted || sighting.supports_text);
-    let offset = delivery.attempts as usize % candidates.len().max(1);
+    let preferred =
+        if is_resend { recent_sightings(node, delivery).count() } else { candidates.len() };
+    let offset = delivery.attempts as usize % preferred.max(1);
     candidates.rotate_left(offset);
     let mut candidates = candidates.iter().map(|sighting| sighting.rx.gateway);
     let next = candidates.find(|gateway| !delivery.assigned_gateways.contains(gateway));
@@ -74,13 +93,27 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         sender,
         content: delivery.request.contents[delivery.packet_index].clone(),
         hop_limit: delivery.request.hops,
-        // If this is not the message's first packet, ask the gateway to broadcast the sender's
-        // public key again. The previous packet may have failed because the radio did not have that
-        // key.
-        needs_announcement: delivery.packet_index > 0,
+        needs_announcement: needs_announcement(delivery),
         options: delivery.options,
     };
     txn.send_to_entity(&gateway_entity(gateway), &GatewayMessage::Transmit(job));
+}
+
+/// Returns `true` if the gateway or the radio may lack the sender's key.
+fn needs_announcement(delivery: &PendingDelivery) -> bool {
+    delivery.request.is_encrypted()
+        && match delivery.hold {
+            // The radio has rejected the previous packet, or has not answered it. A gateway that
+            // has forgotten the sender drops the packet without an error.
+            HoldState::NotHeld => delivery.packet_index > 0 || delivery.attempts > 0,
+            HoldState::Held | HoldState::Resending => delivery.attempts == 0,
+        }
+}
+
+/// Makes `gateway` announce `sender` before that user's next message, even if it has just done so.
+pub(super) fn request_announcement(txn: &mut Transaction<'_>, gateway: u32, sender: u32) {
+    let message = GatewayMessage::ExpireRow(AnnouncementRow::key(sender));
+    txn.send_to_entity(&gateway_entity(gateway), &message);
 }
 
 #[cfg(test)]

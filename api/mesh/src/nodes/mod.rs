@@ -1,6 +1,7 @@
 //! Mesh nodes: radios with their pending deliveries, and the node numbers reserved by web users.
 
 mod gateway_selection;
+pub(crate) mod held_messages;
 mod opt_out;
 pub(crate) mod radio_delivery;
 mod reply_target;

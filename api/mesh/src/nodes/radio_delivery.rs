@@ -2,7 +2,7 @@
 //!
 //! A message is queued at gateways that are in range of the radio. The first available gateway
 //! transmits the message. The message is sent again until the radio acknowledges it or the maximum
-//! number of attempts is reached.
+//! number of attempts is reached. After that, [`held_messages`] holds it until it expires.
 
 use std::time::Duration;
 
@@ -12,7 +12,10 @@ use heliograph_cluster_api::entities::{
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
-use super::gateway_selection::{assign_next_gateway, send_job};
+use super::{
+    gateway_selection::{assign_next_gateway, send_job},
+    held_messages::{self, MAX_RESEND_ATTEMPTS},
+};
 use crate::{
     model::{
         account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
@@ -20,8 +23,9 @@ use crate::{
         gateway::{GatewayMessage, gateway_entity},
         message::RxMetadata,
         node::{
-            DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeMessage,
-            NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries, store_delivery,
+            DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, HoldState, NODE_KIND,
+            NodeMessage, NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries,
+            store_delivery,
         },
         node_set::parse_hex_number,
         send_options::SendOptions,
@@ -35,19 +39,24 @@ const MAX_SENDS_PER_WINDOW: usize = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of messages to one radio whose delivery can be in progress at the same time.
 const MAX_PENDING_DELIVERIES: usize = 50;
+/// The share of [`MAX_PENDING_DELIVERIES`] that one sender can use. Without this limit, one sender
+/// could fill the queue of an absent radio for a day, and get all those messages refunded.
+const MAX_PENDING_PER_SENDER: usize = 20;
 /// Number of messages waiting for a radio at which the relay stops replying to that radio's STOP
 /// and START commands. Without this limit, an attacker could fill the radio's queue with replies by
 /// forging commands.
 const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
 /// Time after which an undelivered message expires.
 const DELIVERY_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// Time after a message has failed during which an acknowledgment still marks it as delivered.
+const LATE_ACK_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time to wait for a radio's acknowledgment. Over 7 hops, it takes about 30 s.
 const ACK_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time to wait for a radio to acknowledge a plaintext message. During this time, the gateway
-/// itself retries the message 3 times. The relay does not retry a plaintext message, because the
-/// recipient would see duplicates.
+/// itself retries the message 3 times. The relay sends the message again only when the radio is
+/// heard.
 const PLAINTEXT_ACK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
-/// Maximum transmissions of one packet. Radios also use 3 attempts.
+/// Maximum transmissions of one packet before it is held. Radios also use 3 attempts.
 const MAX_ATTEMPTS: u32 = 3;
 /// Maximum number of gateways that are stored as being in range of one radio. A message to the
 /// radio is tried only through these gateways.
@@ -56,7 +65,7 @@ const MAX_GATEWAYS_PER_RADIO: usize = 4;
 /// because a gateway may have been offline, or may have dropped the message from a full queue.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// Maximum time to wait for a gateway to retransmit a message that the radio did not acknowledge.
-/// If no gateway retransmits the message within this time, the delivery fails.
+/// After this time, the delivery of a message that cannot be held fails.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a radio's data is kept after a gateway last received a packet from it. The list of web
 /// users that the radio has blocked is kept even after this time.
@@ -182,6 +191,7 @@ pub(crate) fn record_heard(
         node.heard_by.remove(oldest);
     }
     txn.put("", &node);
+    held_messages::on_heard(txn)?;
     if is_new {
         for (_, mut delivery) in list_deliveries(txn, "")? {
             let was_delayed = delivery.assigned_gateways.is_empty();
@@ -257,8 +267,18 @@ pub(crate) fn on_routing_status(
         }
         remove_delivery(txn, &delivery);
         notify_state(txn, &delivery, MessageState::Delivered, None);
-        return Ok(());
+        return held_messages::on_acknowledged(txn, &delivery);
     }
+    on_routing_error(txn, delivery, packet_id, error)
+}
+
+/// Applies the error that a radio or a gateway reported for the packet `packet_id` of `delivery`.
+fn on_routing_error(
+    txn: &mut Transaction<'_>,
+    mut delivery: PendingDelivery,
+    packet_id: u32,
+    error: u32,
+) -> Result<(), TxnError> {
     let is_current = delivery
         .request
         .contents
@@ -271,15 +291,25 @@ pub(crate) fn on_routing_status(
     // Decide whether the error proves that the packet was transmitted. For an encrypted packet it
     // does, because the error comes from the target radio. For a plaintext packet, the error may
     // only mean that the gateway's queue was full.
-    let was_transmitted = gateway.is_none() || delivery.transmitted_at_ms.is_some();
+    let is_unanswered = error == MAX_RETRANSMIT;
+    let was_transmitted =
+        delivery.request.is_encrypted() || is_unanswered || delivery.transmitted_at_ms.is_some();
     if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
+    }
+    if is_unanswered && held_messages::can_hold(txn, &delivery) {
+        cancel_jobs(txn, &delivery, None);
+        delivery.assigned_gateways.clear();
+        return held_messages::hold(txn, &mut delivery);
     }
     // Sending the same packet again would not help, because a radio processes each packet id only
     // once. Try the message's next packet instead, which has a different id.
     if delivery.packet_index + 1 < delivery.request.contents.len() {
         (delivery.packet_index, delivery.attempts, delivery.phase) =
             (delivery.packet_index + 1, 0, DeliveryPhase::Queued);
+        if delivery.hold == HoldState::Held {
+            delivery.hold = HoldState::Resending;
+        }
         // Remove the failed packet from the queues of all gateways. This includes the gateway that
         // transmitted the packet, which may not have confirmed the transmission yet.
         cancel_jobs(txn, &delivery, None);
@@ -307,18 +337,13 @@ pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Res
             && !delivery.request.is_encrypted()
             && delivery.request.account != SERVICE_ACCOUNT
     };
-    match deliveries
-        .filter(is_plaintext_via_gateway)
-        .max_by_key(|delivery| delivery.transmitted_at_ms)
-    {
-        Some(last) => on_routing_status(
-            txn,
-            PacketOrigin::Gateway(gateway),
-            last.request.contents[0].packet_id,
-            0,
-        ),
-        None => Ok(()),
+    let mut sent: Vec<_> = deliveries.filter(is_plaintext_via_gateway).collect();
+    sent.sort_by_key(|delivery| delivery.transmitted_at_ms);
+    let Some(last) = sent.pop() else { return Ok(()) };
+    for earlier in sent {
+        held_messages::stop_resending(txn, earlier);
     }
+    on_routing_status(txn, PacketOrigin::Gateway(gateway), last.request.contents[0].packet_id, 0)
 }
 
 fn on_delivery_request(
@@ -331,12 +356,11 @@ fn on_delivery_request(
     node.recent_sends_ms.retain(|at| {
         time_until(at + RATE_LIMIT_WINDOW.as_millis() as u64, now, RATE_LIMIT_WINDOW) > 0
     });
-    let pending = list_deliveries(txn, "")?;
+    let mut pending: Vec<_> =
+        list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery).collect();
     let delivery_id = request.delivery_id();
-    let is_duplicate =
-        pending.iter().any(|(_, delivery)| delivery.request.delivery_id() == delivery_id);
-    let pending =
-        pending.iter().filter(|(_, delivery)| delivery.phase != DeliveryPhase::Abandoned).count();
+    let is_duplicate = pending.iter().any(|delivery| delivery.request.delivery_id() == delivery_id);
+    pending.retain(|delivery| delivery.phase != DeliveryPhase::Abandoned);
     let is_service_reply = request.account == SERVICE_ACCOUNT;
     let reason = match () {
         () if node.user.is_none() => Some(FailureReason::UnknownNode),
@@ -344,15 +368,7 @@ fn on_delivery_request(
         () if node.recent_sends_ms.len() >= MAX_SENDS_PER_WINDOW && !is_service_reply => {
             Some(FailureReason::NodeBusy)
         }
-        () if pending
-            >= if is_service_reply {
-                MAX_PENDING_FOR_SERVICE_REPLY
-            } else {
-                MAX_PENDING_DELIVERIES
-            } =>
-        {
-            Some(FailureReason::NodeFull)
-        }
+        () if is_queue_full(&pending, &request) => Some(FailureReason::NodeFull),
         () if is_duplicate => Some(FailureReason::PacketUsed),
         () if !request.is_encrypted()
             && !node.heard_by.iter().any(|sighting| sighting.supports_text) =>
@@ -376,11 +392,24 @@ fn on_delivery_request(
         node.user.as_ref().and_then(|user| user.key),
     );
     txn.send_to_entity(&account_entity(&delivery.request.account), &message);
+    if held_messages::admit(txn, &mut delivery, &pending)? {
+        return Ok(());
+    }
     assign_next_gateway(txn, &node, &mut delivery);
     if delivery.assigned_gateways.is_empty() {
         notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
     }
     Ok(())
+}
+
+/// Returns `true` if the radio's `pending` messages leave no room for `request`.
+fn is_queue_full(pending: &[PendingDelivery], request: &DeliveryRequest) -> bool {
+    if request.account == SERVICE_ACCOUNT {
+        let active = pending.iter().filter(|delivery| delivery.hold != HoldState::Held);
+        return active.count() >= MAX_PENDING_FOR_SERVICE_REPLY;
+    }
+    let of_sender = pending.iter().filter(|delivery| delivery.request.account == request.account);
+    pending.len() >= MAX_PENDING_DELIVERIES || of_sender.count() >= MAX_PENDING_PER_SENDER
 }
 
 fn on_transmitted(
@@ -411,7 +440,7 @@ fn on_transmitted(
         if delivery.request.is_encrypted() { ACK_TIMEOUT } else { PLAINTEXT_ACK_TIMEOUT };
     txn.set_timer(format!("t/{delivery_id}"), ack_timeout, &NodeMessage::Timeout(delivery_id));
     store_delivery(txn, &delivery);
-    Ok(())
+    held_messages::on_transmitted(txn)
 }
 
 fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
@@ -419,45 +448,21 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
         return Ok(());
     };
     let node: NodeRow = txn.get("")?.unwrap_or_default();
-    let now = txn.now()?;
-    let since_transmit =
-        delivery.transmitted_at_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
+    let max_attempts = match delivery.hold {
+        HoldState::Held => return Ok(()),
+        _ if !delivery.request.is_encrypted() => 1,
+        HoldState::NotHeld => MAX_ATTEMPTS,
+        HoldState::Resending => MAX_RESEND_ATTEMPTS,
+    };
     match delivery.phase {
-        // The message needs a retransmission, but no gateway has accepted it within
-        // `RETRANSMIT_TIMEOUT`. Report the delivery as failed.
-        DeliveryPhase::Queued
-            if since_transmit
-                .is_some_and(|since_transmit| since_transmit >= RETRANSMIT_TIMEOUT) =>
-        {
-            abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement);
-        }
-        DeliveryPhase::Queued => {
-            let assigned_before = delivery.assigned_gateways.len();
-            assign_next_gateway(txn, &node, &mut delivery);
-            if since_transmit.is_none() && assigned_before <= 1 {
-                notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
-            }
-            // There is no further gateway to try. Send the message to the same gateways again,
-            // because a gateway with a full queue may have dropped it.
-            if delivery.assigned_gateways.len() == assigned_before {
-                for gateway in delivery.assigned_gateways.clone() {
-                    send_job(txn, gateway, &delivery);
-                }
-                let delay = since_transmit.map_or(REASSIGN_INTERVAL, |since_transmit| {
-                    RETRANSMIT_TIMEOUT - since_transmit
-                });
-                txn.set_timer(
-                    format!("t/{delivery_id}"),
-                    delay,
-                    &NodeMessage::Timeout(delivery_id),
-                );
-            }
-        }
-        DeliveryPhase::AwaitingAck
-            if delivery.attempts < MAX_ATTEMPTS && delivery.request.is_encrypted() =>
-        {
+        DeliveryPhase::Queued => on_gateway_timeout(txn, &node, delivery)?,
+        DeliveryPhase::AwaitingAck if delivery.attempts < max_attempts => {
             delivery.phase = DeliveryPhase::Queued;
+            held_messages::switch_packet_if_relayed(txn, &node, &mut delivery)?;
             assign_next_gateway(txn, &node, &mut delivery);
+        }
+        DeliveryPhase::AwaitingAck if held_messages::can_hold(txn, &delivery) => {
+            held_messages::hold(txn, &mut delivery)?;
         }
         DeliveryPhase::AwaitingAck => {
             abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement)
@@ -467,23 +472,62 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     Ok(())
 }
 
+/// Tries a further gateway, because no gateway has accepted the message in time.
+fn on_gateway_timeout(
+    txn: &mut Transaction<'_>,
+    node: &NodeRow,
+    mut delivery: PendingDelivery,
+) -> Result<(), TxnError> {
+    let (now, can_hold) = (txn.now()?, held_messages::can_hold(txn, &delivery));
+    let time_left = delivery.transmitted_at_ms.filter(|_| !can_hold).map(|at_ms| {
+        RETRANSMIT_TIMEOUT.saturating_sub(Duration::from_millis(now.saturating_sub(at_ms)))
+    });
+    if time_left == Some(Duration::ZERO) {
+        abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement);
+        return Ok(());
+    }
+    let assigned_before = delivery.assigned_gateways.len();
+    assign_next_gateway(txn, node, &mut delivery);
+    if delivery.transmitted_at_ms.is_none() && assigned_before <= 1 {
+        notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
+    }
+    if delivery.assigned_gateways.len() > assigned_before {
+        return Ok(());
+    }
+    // There is no further gateway to try. Send the message to the same gateways again, because a
+    // gateway with a full queue may have dropped it.
+    for gateway in &delivery.assigned_gateways {
+        send_job(txn, *gateway, &delivery);
+    }
+    let (delivery_id, delay) =
+        (delivery.request.delivery_id(), time_left.unwrap_or(REASSIGN_INTERVAL));
+    txn.set_timer(format!("t/{delivery_id}"), delay, &NodeMessage::Timeout(delivery_id));
+    if can_hold && delivery.transmitted_at_ms.is_some() {
+        held_messages::report_waiting(txn, &delivery);
+    }
+    if delivery.hold == HoldState::Resending {
+        // The message stays queued, but it no longer keeps the radio's other messages waiting.
+        delivery.hold = HoldState::NotHeld;
+        store_delivery(txn, &delivery);
+        held_messages::schedule_resend(txn);
+    }
+    Ok(())
+}
+
 fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
     let Some(delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
         return Ok(());
     };
-    let reason = match delivery.transmitted_at_ms {
-        Some(_) => FailureReason::NoAcknowledgement,
-        None => FailureReason::NoGateway,
-    };
-    if delivery.phase != DeliveryPhase::Abandoned {
-        notify_state(txn, &delivery, MessageState::Failed, Some(reason));
+    match (delivery.phase, delivery.transmitted_at_ms) {
+        (DeliveryPhase::Abandoned, _) => remove_delivery(txn, &delivery),
+        (_, Some(_)) => abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement),
+        (_, None) => abandon_delivery(txn, delivery, FailureReason::NoGateway),
     }
-    remove_delivery(txn, &delivery);
     Ok(())
 }
 
 /// Stops trying to deliver a message and reports it as failed. If the radio still acknowledges the
-/// message before it expires, the message is marked as delivered.
+/// message within [`LATE_ACK_TTL`], the message is marked as delivered.
 pub(super) fn abandon_delivery(
     txn: &mut Transaction<'_>,
     mut delivery: PendingDelivery,
@@ -491,8 +535,11 @@ pub(super) fn abandon_delivery(
 ) {
     cancel_jobs(txn, &delivery, None);
     delivery.assigned_gateways.clear();
-    delivery.phase = DeliveryPhase::Abandoned;
-    txn.cancel_timer(format!("t/{}", delivery.request.delivery_id()));
+    (delivery.phase, delivery.hold) = (DeliveryPhase::Abandoned, HoldState::NotHeld);
+    let delivery_id = delivery.request.delivery_id();
+    txn.cancel_timer(format!("t/{delivery_id}"));
+    txn.set_timer(format!("x/{delivery_id}"), LATE_ACK_TTL, &NodeMessage::Expired(delivery_id));
+    held_messages::schedule_resend(txn);
     notify_state(txn, &delivery, MessageState::Failed, Some(reason));
     store_delivery(txn, &delivery);
 }
@@ -503,6 +550,7 @@ fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
     txn.delete(format!("o/{delivery_id}"));
     txn.cancel_timer(format!("t/{delivery_id}"));
     txn.cancel_timer(format!("x/{delivery_id}"));
+    held_messages::schedule_resend(txn);
 }
 
 /// Removes the message from the transmit queues of all gateways that have it, apart from the
@@ -562,6 +610,7 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
             NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
+            NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
             NodeMessage::ExpireRadio => expire_radio(txn)?,
             NodeMessage::AccountDeleted => {
                 let node: NodeRow = txn.get("")?.unwrap_or_default();
@@ -701,8 +750,9 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_message_fails_within_minutes_when_gateway_disappears() {
+    fn unacknowledged_message_fails_within_minutes_until_cluster_is_upgraded() {
         let mut world = world_with_message(PacketContent::encrypted(5, vec![7; 40]));
+        world.disabled_features = heliograph_cluster_api::Feature::MeshRevision2.bit();
         complete_first_job(&mut world);
         // The gateway has transmitted the message once and now stays offline, so no retry is
         // possible. The message must fail after about 15 minutes.

@@ -1,6 +1,6 @@
 //! Counts an account's messages against the quotas of its plan.
 //!
-//! A rejected message does not use any quota. If a message is accepted but never transmitted, it is
+//! A rejected message does not use any quota. If a message is accepted but then fails, it is
 //! refunded to the billing period in which it was sent.
 
 use std::time::Duration;

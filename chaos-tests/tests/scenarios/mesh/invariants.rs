@@ -107,17 +107,17 @@ pub(crate) fn check_displayed_once(
     Ok(())
 }
 
-/// Checks that the account was charged exactly once for each message that was transmitted to a
-/// radio. The remaining quota must equal the total quota minus those messages.
+/// Checks that the account was charged exactly once for each message that has never failed. The
+/// remaining quota must equal the total quota minus those messages.
 pub(crate) fn check_quota_balance(
     messages: &[MessageHistory],
     account: AccountBalance,
 ) -> Result<()> {
-    let sent = messages.iter().filter(|message| message.entered_at("TRANSMITTED").is_some()).count()
-        as u64;
+    let sent =
+        messages.iter().filter(|message| message.entered_at("FAILED").is_none()).count() as u64;
     ensure!(
         account.remaining + sent == account.quota,
-        "{sent} messages were transmitted, and {} of {} are left: {messages:?}",
+        "{sent} messages are chargeable, and {} of {} are left: {messages:?}",
         account.remaining,
         account.quota
     );

@@ -236,6 +236,12 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
     if let Some(reason) = &message.reason {
         outln!("reason: {reason}");
     }
+    if message.is_refunded {
+        outln!("the message was refunded to the account's quota");
+    }
+    if message.is_waiting_for_radio {
+        outln!("waiting for the radio: the message is sent again when a gateway hears the radio");
+    }
     if message.is_delayed {
         outln!("no gateway is available for this message: see `heliograph mesh gateway list`");
     }

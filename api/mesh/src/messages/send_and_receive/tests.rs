@@ -21,6 +21,8 @@ use crate::{
     test_world::TestWorld,
 };
 
+mod holding;
+
 const RADIO: u32 = 0x55b5_52b4;
 const WEB_USER: u32 = 0x580e_288e;
 const SECOND: Duration = Duration::from_secs(1);
@@ -221,26 +223,6 @@ fn resend_with_same_id_is_deduplicated() {
 }
 
 #[test]
-fn unacknowledged_packet_fails_after_three_attempts_but_accepts_late_ack() {
-    let mut mesh = Fixture::new(&[9]);
-    mesh.send("m", &[5]).unwrap();
-    for _ in 0..3 {
-        assert_eq!(mesh.transmit(9), Some(5));
-        assert_eq!(mesh.transmit(9), None);
-        mesh.0.advance(60 * SECOND);
-    }
-    let row = mesh.message("m");
-    assert_eq!(
-        (row.state(), row.reason),
-        (MessageState::Failed, Some(FailureReason::NoAcknowledgement))
-    );
-    assert_eq!(mesh.transmit(9), None);
-    // An acknowledgment that arrives after the message has failed changes its state to `Delivered`.
-    mesh.report_status(5, 0);
-    assert_eq!(mesh.state("m"), MessageState::Delivered);
-}
-
-#[test]
 fn undecryptable_packet_is_retried_with_next_packet_id() {
     let mut mesh = Fixture::new(&[9]);
     mesh.send("m", &[5, 6]).unwrap();
@@ -400,7 +382,7 @@ fn reused_packet_id_fails_second_message() {
 }
 
 #[test]
-fn untransmitted_message_is_refunded_to_quota() {
+fn failed_message_is_refunded_to_quota() {
     let mut mesh = Fixture::new(&[9]);
     let free = plans::Plan { name: "free".into(), messages: Some(2), ..plans::Plan::default() };
     mesh.1 = PlanCatalog(vec![free]);
@@ -410,12 +392,11 @@ fn untransmitted_message_is_refunded_to_quota() {
     let is_quota_exceeded =
         |result| matches!(result, Err(SendError::Quota(QuotaError::Exhausted(_))));
     assert!(is_quota_exceeded(mesh.send("c", &[7])));
-    // Messages "a" and "b" both fail within a day. Only "b" is refunded to the quota, because no
-    // gateway transmitted it.
+    // Both messages fail within a day, and both are refunded, although "a" was transmitted.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!([mesh.state("a"), mesh.state("b")], [MessageState::Failed; 2]);
-    assert!(mesh.send("d", &[8]).is_ok());
-    assert!(is_quota_exceeded(mesh.send("e", &[9])));
+    assert!(mesh.send("d", &[8]).is_ok() && mesh.send("e", &[9]).is_ok());
+    assert!(is_quota_exceeded(mesh.send("f", &[10])));
 }
 
 #[test]
@@ -514,7 +495,7 @@ fn deleted_account_leaves_only_reserved_node_number() {
 }
 
 #[test]
-fn queued_message_cannot_be_deleted() {
+fn message_in_progress_cannot_be_deleted() {
     let mut mesh = Fixture::new(&[9]);
     mesh.send("a", &[5]).unwrap();
     mesh.send("b", &[6]).unwrap();
@@ -523,6 +504,8 @@ fn queued_message_cannot_be_deleted() {
         mesh.0.transact(&account_entity("alice"), |txn| deletion::delete_message(txn, id)).unwrap()
     };
     assert_eq!(delete(&mut mesh, "b"), deletion::DeleteOutcome::StillQueued);
+    assert_eq!(delete(&mut mesh, "a"), deletion::DeleteOutcome::StillQueued);
+    mesh.report_status(5, 6);
     let delete_conversation =
         |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, RADIO, u64::MAX);
     mesh.0.transact(&account_entity("alice"), delete_conversation).unwrap();
@@ -639,7 +622,7 @@ fn plaintext_uses_only_text_capable_gateways() {
 }
 
 #[test]
-fn plaintext_message_is_not_retransmitted() {
+fn plaintext_message_is_not_retransmitted_to_silent_radio() {
     let mut mesh = Fixture::new(&[]);
     mesh.hear_radio_with(8, true);
     mesh.send_contents("m", text("m", "hi")).unwrap();
@@ -650,7 +633,7 @@ fn plaintext_message_is_not_retransmitted() {
         None,
         "the gateway retries plaintext itself, so the relay should not"
     );
-    assert_eq!(mesh.message("m").reason, Some(FailureReason::NoAcknowledgement));
+    assert!(mesh.message("m").is_waiting_for_radio);
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub struct SendRequest {
     #[schema(value_type = NodeNum)]
     pub target_node_id: String,
     /// Copies of the same message, each encrypted with a different packet id. The next copy is sent
-    /// only if the radio rejects the previous copy.
+    /// only if the radio rejects the previous copy, or if other radios no longer forward that copy.
     #[serde(rename = "sealed", default, skip_serializing_if = "Vec::is_empty")]
     #[schema(min_items = 1, max_items = 4)]
     pub packets: Vec<EncryptedPacket>,
@@ -124,6 +124,14 @@ pub struct MessageStatus {
     /// Whether delivery is delayed because no gateway is available.
     #[serde(rename = "is_late")]
     pub is_delayed: bool,
+    /// Whether the radio has not responded, so that the message is held until a gateway hears the
+    /// radio again.
+    #[serde(default)]
+    pub is_waiting_for_radio: bool,
+    /// Whether the message was refunded to the monthly quota because it failed. It stays refunded
+    /// if it is delivered later.
+    #[serde(default)]
+    pub is_refunded: bool,
     /// Every state that the message has had, oldest first.
     pub states: Vec<StateChange>,
     /// When the message was accepted, in Unix milliseconds.
@@ -326,7 +334,7 @@ pub enum FailureReason {
     Blocked,
     /// The message expired before any gateway accepted it for transmission.
     NoGateway,
-    /// The message was transmitted, but the radio never acknowledged it.
+    /// The message was transmitted, but the radio did not acknowledge it within 24 hours.
     NoAcknowledgement,
     /// The radio does not have the sender's public key.
     KeyUnknown,
