@@ -6,7 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{
-    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User, plaintext,
+    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User,
+    packet_priority, plaintext,
 };
 
 use crate::{
@@ -133,7 +134,11 @@ pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
         want_ack: true,
         ..PacketBuilder::new(from, NodeNum(job.to), job.content.packet_id)
     };
-    outgoing.pki_envelope(job.content.payload.clone().into(), from)
+    let mut envelope = outgoing.pki_envelope(job.content.payload.clone().into(), from);
+    if let Some(packet) = &mut envelope.packet {
+        packet.priority = packet_priority(job.options.priority.name());
+    }
+    envelope
 }
 
 /// Returns the MQTT topic and the JSON document that ask a gateway to send a plaintext message. The
@@ -147,7 +152,7 @@ pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, By
         sender_user_id: NodeNum(job.sender.number).to_string(),
         target_node_id: target,
         text: format!("{}: {text}", job.sender.name),
-        priority: "normal".to_owned(),
+        priority: job.options.priority.name().to_owned(),
         max_hops: job.hop_limit.into(),
         want_ack: true,
         created_at: humantime::format_rfc3339_seconds(created_at).to_string(),

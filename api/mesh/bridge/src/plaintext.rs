@@ -9,7 +9,7 @@ use std::{
 };
 
 use heliograph_mesh_wire::{
-    Data, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum, Packet, Payload,
+    Data, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum, Packet, Payload, packet_priority,
     plaintext::{INBOUND_TOPIC, InboundText, OutboundText, STATUS_TOPIC, TextStatus},
     stream::MqttProxyMessage,
 };
@@ -75,6 +75,7 @@ impl PlaintextProxy {
             hop_limit: hops,
             hop_start: hops,
             want_ack: outbound.want_ack,
+            priority: packet_priority(&outbound.priority),
             payload: Some(Payload::Decoded(data)),
             ..Packet::default()
         })
@@ -225,6 +226,16 @@ mod tests {
         without_id["packet_id"].take();
         assert_eq!(prepare_outbound(&mut texts, &without_id).unwrap().id, 99);
         assert_eq!([5, 99, 6].map(|id| texts.target(id)), [Some(TARGET), Some(TARGET), None]);
+    }
+
+    #[test]
+    fn outbound_priority_becomes_packet_priority() {
+        let priorities = ["low", "normal", "high", "urgent", "unknown"].map(|name| {
+            let mut json = hello_outbound();
+            json["priority"] = name.into();
+            prepare_outbound(&mut PlaintextProxy::default(), &json).unwrap().priority
+        });
+        assert_eq!(priorities, [10, 70, 100, 110, 70]);
     }
 
     #[test]

@@ -12,7 +12,10 @@ use heliograph_cluster_api::{
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
 };
 
-use super::announcements;
+use super::{
+    announcements,
+    priorities::{self, MAX_DEFERRAL, PrioritizedJobs},
+};
 use crate::{
     channel_catalog::ChannelNumber,
     model::{
@@ -184,7 +187,12 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
         // Skip messages that must wait because too many different web users have recently sent
         // through this gateway. Otherwise those messages would block the rest of the queue.
         let jobs = list_jobs(txn)?.into_iter().filter(|(_, job)| schedule.can_transmit(job));
-        schedule.jobs = round_robin(jobs, last_sender);
+        let overdue_ms = txn.wall_clock()?.saturating_sub(MAX_DEFERRAL.as_millis() as u64);
+        let is_overdue = |key: &[u8]| job_queued_at_ms(key) <= Some(overdue_ms);
+        let PrioritizedJobs { express, regular, deferred } =
+            priorities::prioritize(txn, jobs, is_overdue)?;
+        let in_turns = [regular, deferred].map(|jobs| round_robin(jobs.into_iter(), last_sender));
+        schedule.jobs = express.into_iter().chain(in_turns.into_iter().flatten()).collect();
     }
     Ok(schedule)
 }
@@ -236,7 +244,9 @@ pub(crate) fn complete_job(
     txn.send_to_entity(&node_entity(job.to), &message);
     txn.delete(key);
     txn.delete(format!("w/{}", job.delivery_id));
-    txn.put(LastSenderRow::KEY, &LastSenderRow(job.sender.number));
+    if !priorities::record_turn(txn, &job)? {
+        txn.put(LastSenderRow::KEY, &LastSenderRow(job.sender.number));
+    }
     let announcement_key = AnnouncementRow::key(job.sender.number);
     if let Some(AnnouncementRow(at_ms, _)) = txn.get(&announcement_key)? {
         let now = txn.now()?;
@@ -434,6 +444,8 @@ impl EntityHandler for GatewayListHandler {
 
 #[cfg(test)]
 mod tests {
+    use heliograph_cluster_api::model::Priority;
+
     use super::*;
     use crate::{
         model::{
@@ -445,6 +457,15 @@ mod tests {
 
     /// Queues a message from the web user with node number `number` for transmission by gateway 9.
     fn submit_job(world: &mut TestWorld, number: u32, content: PacketContent) {
+        submit_job_with(world, number, content, Priority::Normal);
+    }
+
+    fn submit_job_with(
+        world: &mut TestWorld,
+        number: u32,
+        content: PacketContent,
+        priority: Priority,
+    ) {
         let delivery_id = DeliveryId(number, content.packet_id, 8);
         let sender = SenderInfo { number, key: [1; 32], name: "Alice".into(), announcement_id: 1 };
         let job = TransmitJob {
@@ -454,7 +475,7 @@ mod tests {
             content,
             hop_limit: 3,
             needs_announcement: false,
-            options: SendOptions::default(),
+            options: SendOptions { priority, ..SendOptions::default() },
         };
         let message = GatewayMessage::Transmit(job);
         let send = |txn: &mut Transaction<'_>| {
@@ -495,6 +516,60 @@ mod tests {
             job.sender.number
         });
         assert_eq!(order, [7, 8, 9, 7, 8, 8]);
+    }
+
+    /// Queues messages, given as (sender, packet ids, priority).
+    fn submit_jobs<const N: usize>(
+        world: &mut TestWorld,
+        batches: [(u32, std::ops::Range<u32>, Priority); N],
+    ) {
+        for (number, packets, priority) in batches {
+            for packet in packets {
+                let content = PacketContent::encrypted(packet, vec![7; 40]);
+                submit_job_with(world, number, content, priority);
+            }
+        }
+    }
+
+    /// Transmits the next `N` messages and returns their packet ids.
+    fn transmit<const N: usize>(world: &mut TestWorld) -> [u32; N] {
+        [(); N].map(|()| {
+            let (key, job) =
+                world.transact(&gateway_entity(9), read_schedule).unwrap().jobs.remove(0);
+            world.transact(&gateway_entity(9), |txn| complete_job(txn, &key, 9)).unwrap();
+            job.content.packet_id
+        })
+    }
+
+    #[test]
+    fn messages_of_one_sender_are_ordered_by_priority() {
+        let mut world = TestWorld::default();
+        let [urgent, high, normal, low] = Priority::ALL;
+        submit_jobs(
+            &mut world,
+            [(7, 1..2, low), (7, 2..4, normal), (7, 4..5, high), (7, 5..7, urgent)],
+        );
+        assert_eq!(transmit(&mut world), [5, 6, 4, 2, 3, 1]);
+    }
+
+    #[test]
+    fn urgent_messages_go_first_without_starving_other_senders() {
+        let mut world = TestWorld::default();
+        let [urgent, _, normal, _] = Priority::ALL;
+        submit_jobs(&mut world, [(5, 50..59, normal), (6, 60..69, normal), (7, 100..200, urgent)]);
+        assert_eq!(transmit(&mut world), [100, 50, 101, 60, 102, 103, 104, 51]);
+        // Another sender's urgent message does not wait for the backlog of urgent messages.
+        submit_jobs(&mut world, [(4, 40..41, urgent)]);
+        assert_eq!(transmit(&mut world), [40, 61]);
+    }
+
+    #[test]
+    fn low_priority_message_yields_for_limited_time() {
+        let mut world = TestWorld::default();
+        submit_jobs(&mut world, [(7, 1..2, Priority::Low), (8, 10..20, Priority::Normal)]);
+        assert_eq!(transmit(&mut world), [10, 11]);
+        world.advance(MAX_DEFERRAL);
+        assert_eq!(transmit(&mut world), [1, 12]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 pub(crate) mod airtime;
 mod announcements;
 pub(crate) mod jobs_and_neighbors;
+mod priorities;
 pub(crate) mod routes;
 
 pub(crate) use jobs_and_neighbors::{GatewayHandler, GatewayListHandler};

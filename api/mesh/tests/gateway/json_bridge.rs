@@ -145,7 +145,12 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
     let (_, problem) = alice.user.request("PUT", "account/node", name).await;
     assert_eq!(problem["errors"][0]["code"], "refused_word", "{problem}");
 
-    let (status, sent) = alice.user.request("POST", "messages", hello("m")).await;
+    let mut request = hello("m");
+    request["priority"] = "highest".into();
+    let (_, problem) = alice.user.request("POST", "messages", request.clone()).await;
+    assert_eq!(problem["errors"][0]["code"], "unknown_value", "{problem}");
+    request["priority"] = "urgent".into();
+    let (status, sent) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &sent["state"]), (202, &json!("QUEUED")), "{sent}");
     let (id, text) = loop {
         if let Packet::Publish(publish) = bridge.next_packet().await {
@@ -157,6 +162,7 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
         (&text["text"], &text["target_node_id"], &text["max_hops"]),
         (&json!("Alice [web]: hello"), &json!(RADIO), &json!(2))
     );
+    assert_eq!(text["priority"], "urgent");
     let [high, low] = id.to_be_bytes();
     bridge.0.write_all(&[0x40, 2, high, low]).await.unwrap();
     alice.user.wait_for_state("m", "TRANSMITTED").await;

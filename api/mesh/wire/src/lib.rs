@@ -49,7 +49,7 @@ pub use messages::{
     Data, Envelope, Packet, Payload, PortNum, Position, Routing, RoutingError, User,
 };
 pub use node_num::{NodeNum, ParseNodeNumError};
-pub use packet_builder::PacketBuilder;
+pub use packet_builder::{PacketBuilder, packet_priority};
 pub use pki::{
     PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
 };

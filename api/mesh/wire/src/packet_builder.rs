@@ -61,6 +61,20 @@ impl PacketBuilder {
     }
 }
 
+/// Returns the value of [`Packet::priority`] for a text whose priority is `low`, `normal`, `high`
+/// or `urgent`. Any other name counts as `normal`.
+///
+/// The values are the Meshtastic priorities `BACKGROUND`, `RELIABLE`, `HIGH` and `ALERT`. All of
+/// them are below the priority of acknowledgments.
+pub fn packet_priority(name: &str) -> i32 {
+    match name {
+        "low" => 10,
+        "high" => 100,
+        "urgent" => 110,
+        _ => 70,
+    }
+}
+
 fn envelope(packet: Packet, channel: &str, gateway: NodeNum) -> Envelope {
     let [channel_id, gateway_id] = [channel.to_owned(), gateway.to_string()];
     Envelope { packet: Some(packet), channel_id, gateway_id }

@@ -29,7 +29,7 @@ pub struct OutboundText {
     pub target_node_id: NodeNum,
     /// The text to send, including the prefix that identifies its author.
     pub text: String,
-    /// Message priority, usually `normal`. Radios ignore it.
+    /// Priority in the radio's transmit queue: `low`, `normal`, `high` or `urgent`.
     #[serde(default = "default_priority")]
     pub priority: String,
     /// Hop limit of the packet.
