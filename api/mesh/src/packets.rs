@@ -117,7 +117,7 @@ fn decode_channel_packet(packet: &Packet, gateway: u32, data: &Data) -> UplinkPa
 /// Converts the names and public key that a radio announced into their stored form. If the radio
 /// has not agreed to be listed publicly, the names are dropped. The key is always kept, because web
 /// users need it to decrypt the radio's messages.
-fn to_node_user(user: &User, is_public: bool) -> NodeUser {
+pub(crate) fn to_node_user(user: &User, is_public: bool) -> NodeUser {
     let public_name = |public_name: String| if is_public { public_name } else { String::new() };
     NodeUser {
         long_name: public_name(user.long_name()),

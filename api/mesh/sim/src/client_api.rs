@@ -8,9 +8,9 @@ use bytes::Bytes;
 use heliograph_mesh_wire::{
     NodeNum, Packet, RoutingError,
     stream::{
-        ChannelSettings, ChannelSlot, FrameDecoder, FromRadio, FromRadioPayload, ModuleConfig,
-        MqttModuleConfig, MqttProxyMessage, MyNodeInfo, QueueStatus, ToRadio, ToRadioPayload,
-        encode_frame,
+        CONFIG_ONLY_ID, ChannelSettings, ChannelSlot, FrameDecoder, FromRadio, FromRadioPayload,
+        KnownNode, ModuleConfig, MqttModuleConfig, MqttProxyMessage, MyNodeInfo, QueueStatus,
+        ToRadio, ToRadioPayload, encode_frame,
     },
 };
 
@@ -78,33 +78,6 @@ impl ClientApi {
     fn send(&mut self, payload: FromRadioPayload) {
         self.last_id += 1;
         self.output.extend(encode_frame(&FromRadio { id: self.last_id, payload: Some(payload) }));
-    }
-
-    /// Sends the configuration of a radio in MQTT proxy mode, followed by all buffered messages.
-    fn send_config(&mut self, config_id: u32) {
-        self.output.extend(DEBUG_LOG_LINE);
-        self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
-        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
-        self.send(FromRadioPayload::Channel(ChannelSlot {
-            index: 0,
-            settings,
-            role: ROLE_PRIMARY,
-        }));
-        self.send(FromRadioPayload::Channel(ChannelSlot { index: 1, ..ChannelSlot::default() }));
-        let root_topic = self.root_topic.clone();
-        let mqtt = MqttModuleConfig {
-            enabled: true,
-            encryption_enabled: true,
-            root: root_topic,
-            proxy_enabled: true,
-        };
-        self.send(FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }));
-        self.send(FromRadioPayload::ModuleConfig(ModuleConfig::default()));
-        self.send(FromRadioPayload::ConfigComplete(config_id));
-        self.is_configured = true;
-        let [publishes, other] =
-            [&mut self.pending_publishes, &mut self.pending_other].map(std::mem::take);
-        publishes.into_iter().chain(other).for_each(|payload| self.send(payload));
     }
 
     /// Handles an application's request to send a packet. Drops the packet if it is a duplicate or
@@ -189,6 +162,35 @@ impl Link for ClientApi {
         backlog.push_back(payload);
     }
 
+    /// Sends the configuration of a radio in MQTT proxy mode, followed by all buffered messages.
+    fn send_config(&mut self, config_id: u32, nodes: Vec<KnownNode>) {
+        self.output.extend(DEBUG_LOG_LINE);
+        self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
+        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        self.send(FromRadioPayload::Channel(ChannelSlot {
+            index: 0,
+            settings,
+            role: ROLE_PRIMARY,
+        }));
+        self.send(FromRadioPayload::Channel(ChannelSlot { index: 1, ..ChannelSlot::default() }));
+        let root_topic = self.root_topic.clone();
+        let mqtt = MqttModuleConfig {
+            enabled: true,
+            encryption_enabled: true,
+            root: root_topic,
+            proxy_enabled: true,
+        };
+        self.send(FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }));
+        self.send(FromRadioPayload::ModuleConfig(ModuleConfig::default()));
+        let count = if config_id == CONFIG_ONLY_ID { 1 } else { nodes.len() };
+        nodes.into_iter().take(count).for_each(|node| self.send(FromRadioPayload::KnownNode(node)));
+        self.send(FromRadioPayload::ConfigComplete(config_id));
+        self.is_configured = true;
+        let [publishes, other] =
+            [&mut self.pending_publishes, &mut self.pending_other].map(std::mem::take);
+        publishes.into_iter().chain(other).for_each(|payload| self.send(payload));
+    }
+
     fn deadline(&self) -> Option<Duration> {
         self.last_received_at.map(|last_received_at| last_received_at + IDLE_TIMEOUT)
     }
@@ -200,11 +202,9 @@ impl Link for ClientApi {
         };
         self.last_received_at = Some(now);
         Some(match message.payload {
-            Some(ToRadioPayload::WantConfig(config_id)) => {
-                self.send_config(config_id);
-                LinkEvent::Connected
-            }
+            Some(ToRadioPayload::WantConfig(config_id)) => LinkEvent::ConfigRequest(config_id),
             Some(ToRadioPayload::Disconnect(_)) => LinkEvent::Closed,
+            Some(ToRadioPayload::MqttProxy(_)) if !self.is_configured => LinkEvent::Handled,
             Some(ToRadioPayload::MqttProxy(published)) => LinkEvent::Envelope(published.data),
             Some(ToRadioPayload::Heartbeat(())) => {
                 self.send(FromRadioPayload::QueueStatus(EMPTY_QUEUE_STATUS));
@@ -248,7 +248,11 @@ mod tests {
             api.publish(format!("t{number}"), Bytes::new(), START);
         }
         assert_eq!(sent_payloads(&mut api), [FromRadioPayload::Rebooted(true)]);
-        assert_eq!(receive(&mut api, ToRadioPayload::WantConfig(9)), Some(LinkEvent::Connected));
+        assert_eq!(
+            receive(&mut api, ToRadioPayload::WantConfig(9)),
+            Some(LinkEvent::ConfigRequest(9))
+        );
+        api.send_config(9, Vec::new());
         let sent = sent_payloads(&mut api);
         assert_eq!(sent[0], FromRadioPayload::MyInfo(MyNodeInfo { number: 7 }));
         let end = sent

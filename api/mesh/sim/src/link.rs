@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_mesh_wire::{Packet, stream::FromRadioPayload};
+use heliograph_mesh_wire::{
+    Packet,
+    stream::{FromRadioPayload, KnownNode},
+};
 
 /// Number of messages that a radio buffers while disconnected. The oldest is dropped first.
 pub(crate) const MAX_BACKLOG_LEN: usize = 16;
@@ -12,6 +15,8 @@ pub(crate) const MAX_BACKLOG_LEN: usize = 16;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LinkEvent {
     Connected,
+    /// The application requested the configuration, with this request id.
+    ConfigRequest(u32),
     Rejected(ConnectRejection),
     Envelope(Bytes),
     /// The application requested that this packet be sent.
@@ -48,6 +53,10 @@ pub(crate) trait Link: Send {
     /// until the application is ready. Does nothing if the radio connects directly to an MQTT
     /// server.
     fn send_to_app(&mut self, _: FromRadioPayload) {}
+
+    /// Responds to [`LinkEvent::ConfigRequest`]. `nodes` is the node database, starting with the
+    /// radio's own entry.
+    fn send_config(&mut self, _config_id: u32, _nodes: Vec<KnownNode>) {}
 
     /// Returns the time at which [`Link::poll_event`] must next be called.
     fn deadline(&self) -> Option<Duration>;

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use heliograph_mesh_wire::{
     Channel, Data, MAX_PKI_TEXT_BYTES, NodeNum, Packet, PacketBuilder, Payload, RoutingError,
-    SecretKey, User,
+    SecretKey, User, stream::KnownNode,
 };
 
 use crate::rng::{SeededRng, derive_secret};
@@ -78,7 +78,7 @@ struct Peer {
     last_request_at: Option<Duration>,
 }
 
-/// Where a radio is, relative to the mesh that simulates it.
+/// A radio's location relative to the mesh that simulates it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Location {
     InRange,
@@ -193,6 +193,23 @@ impl SimNode {
         self.peers.truncate(MAX_PEERS - 1);
         let peer = Peer { number, name, key: Some(key), is_saved: true, last_request_at: None };
         self.peers.push_front(peer);
+    }
+
+    /// Returns the node database, starting with this radio. A simulated radio has no clock, so the
+    /// last-heard times are 0.
+    pub(crate) fn node_database(&self) -> Vec<KnownNode> {
+        let entry = |number: NodeNum, user| KnownNode {
+            number: number.0,
+            user: Some(user),
+            hops_away: Some(0),
+            ..KnownNode::default()
+        };
+        let peers = self.peers.iter().map(|peer| {
+            let key = peer.key.as_ref().map_or(&[][..], |key| key);
+            let user = User::new(peer.number, &peer.name, "", key);
+            KnownNode { via_mqtt: !peer.is_saved, ..entry(peer.number, user) }
+        });
+        [entry(self.number, self.user.clone())].into_iter().chain(peers).collect()
     }
 
     /// Returns the name of a known peer.

@@ -296,6 +296,10 @@ impl RadioSim {
         while let Some(event) = self.link.poll_event(now) {
             match event {
                 LinkEvent::Connected => self.events.push(RadioSimEvent::Connected),
+                LinkEvent::ConfigRequest(config_id) => {
+                    self.link.send_config(config_id, self.nodes[0].node_database());
+                    self.events.push(RadioSimEvent::Connected);
+                }
                 LinkEvent::Rejected(rejection) => {
                     self.events.push(RadioSimEvent::Rejected(rejection))
                 }

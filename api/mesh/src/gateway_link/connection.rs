@@ -82,6 +82,10 @@ impl GatewayLink for ConnectedGateway {
                     counter!(PACKETS_RECEIVED, "kind" => "text").increment(1);
                     self.uplink.on_text(text).await
                 }
+                GatewayPublish::KnownNode(entry) => {
+                    counter!(PACKETS_RECEIVED, "kind" => "name").increment(1);
+                    self.uplink.on_known_node(&entry).await
+                }
                 GatewayPublish::TextStatus(status) => {
                     counter!(PACKETS_RECEIVED, "kind" => "outcome").increment(1);
                     self.uplink.on_text_status(&status).await

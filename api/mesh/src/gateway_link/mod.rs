@@ -5,11 +5,13 @@
 //! - `connection`: holds the state of a connected gateway.
 //! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
+//! - `known_nodes`: stores the radios that a bridge reports from its radio's node database.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
 
 mod channels;
 mod connection;
 mod downlink;
+mod known_nodes;
 mod login;
 mod login_limiter;
 mod uplink;

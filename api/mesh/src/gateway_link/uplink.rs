@@ -11,7 +11,7 @@ use std::{
 };
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::plaintext;
+use heliograph_mesh_wire::{plaintext, stream::KnownNode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -335,6 +335,12 @@ impl UplinkHandler {
         entities
             .transact(&node, entities.new_idempotency_key(), self.cluster.deadline(), report)
             .await
+    }
+
+    /// Handles an entry from the node database of the gateway.
+    pub(super) async fn on_known_node(&self, entry: &KnownNode) -> Result<(), ClusterError> {
+        let supports_text = self.supports_text.load(Ordering::Relaxed);
+        super::known_nodes::import(&self.cluster, (self.number, supports_text), entry).await
     }
 
     /// Returns the account that owns the virtual node `number`.

@@ -40,10 +40,10 @@ const MAX_JOBS: usize = 300;
 const JOB_LOOKAHEAD: usize = 16;
 /// Maximum number of radios in a gateway's list of the radios in its range. For comparison, a radio
 /// itself remembers 80 to 250 other radios.
-const MAX_NEIGHBORS: usize = 500;
+pub(crate) const MAX_NEIGHBORS: usize = 500;
 /// How long a radio stays in a gateway's list of nearby radios after the gateway last received its
 /// name and key.
-const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub(crate) const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// How long radios are assumed to remember a web user's name and public key after a gateway has
 /// broadcast them.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(24 * 60 * 60);

@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_mesh_wire::{NodeNum, plaintext};
+use heliograph_mesh_wire::{NodeNum, plaintext, stream::KnownNode};
 use heliograph_server::ClientAddr;
 use zeroize::Zeroizing;
 
@@ -116,6 +116,8 @@ pub(crate) enum GatewayPublish {
     Text(plaintext::InboundText),
     /// A delivery report for a plaintext message that the gateway sent.
     TextStatus(plaintext::TextStatus),
+    /// An entry from the gateway's node database.
+    KnownNode(Box<KnownNode>),
 }
 
 /// An MQTT message to send to a gateway.

@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use heliograph_mesh_wire::{
     Envelope, NodeNum,
     plaintext::{InboundText, TextStatus},
+    stream::KnownNode,
 };
 use tokio::time::Instant;
 
@@ -262,6 +263,9 @@ impl MqttSession {
                     (status.gateway_node_id == self.gateway, GatewayPublish::TextStatus(status))
                 })
             }
+            Some(Topic::KnownNode(gateway)) => KnownNode::parse(payload)
+                .ok()
+                .map(|entry| (gateway == self.gateway, GatewayPublish::KnownNode(entry.into()))),
             Some(topic) => Envelope::parse(payload).ok().map(|envelope| {
                 let is_own = envelope.gateway_id.parse() == Ok(self.gateway)
                     && (topic == Topic::Map || topic == Topic::Envelope(self.gateway));

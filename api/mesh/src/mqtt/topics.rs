@@ -7,6 +7,7 @@ use std::sync::Arc;
 use heliograph_mesh_wire::{
     NodeNum, PKI_CHANNEL,
     plaintext::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
+    stream::KNOWN_NODE_TOPIC_PREFIX,
 };
 
 /// Maximum number of MQTT topic filters that one gateway can subscribe to. A radio needs 8 filters
@@ -44,6 +45,8 @@ pub(super) enum Topic {
     Text,
     /// A delivery report for a plaintext message that the gateway sent.
     TextStatus,
+    /// An entry from the node database of the gateway with this node number.
+    KnownNode(NodeNum),
     /// A valid Meshtastic topic whose messages the relay does not need. Such messages are accepted
     /// and discarded.
     Ignored,
@@ -55,6 +58,9 @@ impl Topic {
         if let Some((_, rest)) = topic.split_once(ENVELOPE_INFIX) {
             let (channel, gateway) = rest.rsplit_once('/')?;
             return gateway.parse().ok().filter(|_| !channel.is_empty()).map(Self::Envelope);
+        }
+        if let Some(gateway) = topic.strip_prefix(KNOWN_NODE_TOPIC_PREFIX) {
+            return gateway.parse().ok().map(Self::KnownNode);
         }
         match topic {
             INBOUND_TOPIC => return Some(Self::Text),

@@ -60,7 +60,7 @@ const PLAINTEXT_ACK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 const MAX_ATTEMPTS: u32 = 3;
 /// Maximum number of gateways that are stored as being in range of one radio. A message to the
 /// radio is tried only through these gateways.
-const MAX_GATEWAYS_PER_RADIO: usize = 4;
+pub(crate) const MAX_GATEWAYS_PER_RADIO: usize = 4;
 /// Interval at which a waiting message is queued again at all of its gateways. This is needed
 /// because a gateway may have been offline, or may have dropped the message from a full queue.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -69,7 +69,7 @@ const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a radio's data is kept after a gateway last received a packet from it. The list of web
 /// users that the radio has blocked is kept even after this time.
-const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+pub(crate) const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// Routing error codes, as defined by the Meshtastic protocol.
 const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];

@@ -4,7 +4,10 @@ use std::fs;
 
 use clap::Parser as _;
 use heliograph_bridge::{Args, run};
-use heliograph_mesh_sim::{RadioSimConfig, RadioSimHandle, Seed, listen};
+use heliograph_mesh_sim::{
+    RadioAction, RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, listen,
+};
+use heliograph_mesh_wire::Data;
 use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -24,18 +27,32 @@ struct BridgedRadio {
     dir: TempDir,
 }
 
+/// Starts a radio that waits for a bridge, and returns it with its address.
+async fn start_radio(config: RadioSimConfig) -> (RadioSimHandle, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().to_string();
+    let seed = Seed { identity: [9; 32], run: [8; 32] };
+    (listen(config, &seed, listener).unwrap(), port)
+}
+
 impl BridgedRadio {
     async fn new(config: RadioSimConfig, relay: &MeshTestNode, flags: &[&str]) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().to_string();
-        let seed = Seed { identity: [9; 32], run: [8; 32] };
-        let radio = listen(config, &seed, listener).unwrap();
+        let (radio, port) = start_radio(config).await;
+        Self::attach(radio, &port, relay, flags).await
+    }
+
+    async fn attach(
+        radio: RadioSimHandle,
+        port: &str,
+        relay: &MeshTestNode,
+        flags: &[&str],
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [password, backlog] = ["password", "backlog"].map(|name| dir.path().join(name));
         fs::write(&password, relay.add_gateway(radio.node_numbers()[0]).await).unwrap();
         let relay = format!("ws://{}", relay.client_addr);
         let args = [
-            ["--radio", &port],
+            ["--radio", port],
             ["--relay", &relay],
             ["--password-file", password.to_str().unwrap()],
             ["--backlog", backlog.to_str().unwrap()],
@@ -65,6 +82,35 @@ async fn bridged_radio_exchanges_messages_with_web_user() {
     let [gateway_node, web_node] = [MeshTestNode::start(&cluster), MeshTestNode::start(&cluster)];
     let mut bridged = BridgedRadio::new(RadioSimConfig::default(), &gateway_node, &[]).await;
     assert_round_trip(&mut bridged.radio, &gateway_node, &web_node).await;
+    bridged.shutdown().await;
+}
+
+#[tokio::test]
+async fn new_bridge_lists_known_radios_only_after_they_show_consent() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let (mut radio, port) = start_radio(RadioSimConfig { nodes: 3, ..Default::default() }).await;
+    let [gateway, private, public] = radio.node_numbers()[..] else { unreachable!() };
+    // The last of the three radios announces itself last.
+    let has_met = async {
+        while !matches!(
+            radio.next_event().await.unwrap(),
+            RadioSimEvent::PeerDiscovered { radio: 0, from, .. } if from == public
+        ) {}
+    };
+    timeout(TEST_TIMEOUT, has_met).await.unwrap();
+    // The restart discards the announcements that the gateway has buffered for the bridge.
+    radio.apply(0, RadioAction::Restart).await;
+    radio.apply(1, RadioAction::SetOkToMqtt(false)).await;
+    let bridged = BridgedRadio::attach(radio, &port, &node, &[]).await;
+    let alice = TestSender::register(node.client_addr, 1).await;
+    alice.user.wait_for_radio(gateway).await;
+    for index in [1, 2] {
+        bridged.radio.apply(index, RadioAction::Broadcast(Data::text("hello all"))).await;
+    }
+    assert_eq!(alice.user.wait_for_radio(public).await["long_name"], "Radio 3");
+    let (_, list) = alice.user.request("GET", "nodes", Value::Null).await;
+    assert!(!list.to_string().contains(&private.to_string()), "{list}");
+    assert_eq!(alice.user.request("GET", &format!("nodes/{private}"), Value::Null).await.0, 404);
     bridged.shutdown().await;
 }
 

@@ -9,7 +9,7 @@ use std::mem::take;
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
-use crate::Packet;
+use crate::{MalformedPacket, Packet, User};
 
 /// Magic bytes at the start of every frame.
 const MAGIC: [u8; 2] = [0x94, 0xc3];
@@ -22,6 +22,9 @@ pub const WAKE_UP: [u8; 32] = [0xc3; 32];
 /// A special id for a configuration request. With this id, the radio sends only its configuration
 /// and omits its list of known mesh nodes.
 pub const CONFIG_ONLY_ID: u32 = 69_420;
+/// Prefix of the MQTT topic on which a bridge publishes [`KnownNode`] messages. The node id of the
+/// bridge's radio follows the prefix.
+pub const KNOWN_NODE_TOPIC_PREFIX: &str = "kosmo/mesh/nodes/";
 
 /// A message from an application to a radio.
 #[derive(Clone, PartialEq, Message)]
@@ -59,7 +62,7 @@ pub struct FromRadio {
     #[prost(uint32, tag = "1")]
     pub id: u32,
     /// The message content, or `None` for message types that this crate does not define.
-    #[prost(oneof = "FromRadioPayload", tags = "2, 3, 7, 8, 9, 10, 11, 14")]
+    #[prost(oneof = "FromRadioPayload", tags = "2, 3, 4, 7, 8, 9, 10, 11, 14")]
     pub payload: Option<FromRadioPayload>,
 }
 
@@ -72,6 +75,9 @@ pub enum FromRadioPayload {
     /// The radio's own identity.
     #[prost(message, tag = "3")]
     MyInfo(MyNodeInfo),
+    /// An entry of the radio's node database, which is part of the configuration.
+    #[prost(message, tag = "4")]
+    KnownNode(KnownNode),
     /// Marks the end of the configuration. Holds the request id from
     /// [`ToRadioPayload::WantConfig`].
     #[prost(uint32, tag = "7")]
@@ -100,6 +106,45 @@ pub struct MyNodeInfo {
     /// The radio's node number.
     #[prost(uint32, tag = "1")]
     pub number: u32,
+}
+
+/// An entry of a radio's node database. The position and the device metrics are not decoded.
+#[derive(Clone, PartialEq, Message)]
+pub struct KnownNode {
+    /// The node's number.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// The node's names and public key, if the radio has received them.
+    #[prost(message, optional, tag = "2")]
+    pub user: Option<User>,
+    /// Signal-to-noise ratio of the node's last packet, in dB.
+    #[prost(float, tag = "4")]
+    pub snr: f32,
+    /// Time of the node's last packet in Unix seconds, or 0 if the radio's clock was not set.
+    #[prost(fixed32, tag = "5")]
+    pub last_heard: u32,
+    /// Whether the node's last packet had passed through MQTT.
+    #[prost(bool, tag = "8")]
+    pub via_mqtt: bool,
+    /// Number of hops that the node's last packet traveled, if known.
+    #[prost(uint32, optional, tag = "9")]
+    pub hops_away: Option<u32>,
+    /// Whether the radio's owner has blocked the node.
+    #[prost(bool, tag = "11")]
+    pub is_ignored: bool,
+}
+
+impl KnownNode {
+    /// Decodes an entry.
+    ///
+    /// # Errors
+    /// Returns [`MalformedPacket`] if the bytes are invalid or do not fit in a frame.
+    pub fn parse(bytes: &[u8]) -> Result<Self, MalformedPacket> {
+        if bytes.len() > MAX_FRAME_BYTES {
+            return Err(MalformedPacket);
+        }
+        Ok(Self::decode(bytes)?)
+    }
 }
 
 /// The configuration of a firmware module. Only the MQTT module is decoded.
@@ -319,6 +364,22 @@ mod tests {
             hex(FromRadioPayload::MqttProxy(proxy_message("t", b"ab"))),
             "94c3000b080172070a017412026162"
         );
+    }
+
+    /// A real radio sent this entry, whose short name is not valid UTF-8. It broke the Python
+    /// client: <https://github.com/meshtastic/python/issues/808>.
+    #[test]
+    fn known_node_with_truncated_name_is_decoded() {
+        let message =
+            b"\"o\x08\x94\x9d\xec\xcd\t\x12D\n\t!99bb0e94\x12\x05TTT01\x1a\x04T01\xe0\"\x06\
+            \x80e\x99\xbb\x0e\x94(2B +\t\x0e\x8be\x817\xa1F\x97*v\xed\x89\xa0A\xdf4'\xc5\xabP\xb9TF\
+            \xd0\xed9Q`e\x1c%\x00\x00\x82\xc1-\x9b\x046h2\x15\x08e\x15\x1f\x85\x9f@\x1d\x00\x00\x00\
+            \x00%i\xb7\xa2?(\xac\xb6\tH\x02";
+        let payload = FromRadio::decode(&message[..]).unwrap().payload;
+        let Some(FromRadioPayload::KnownNode(node)) = payload else { panic!("{payload:?}") };
+        assert_eq!((node.number, node.last_heard), (0x99bb_0e94, 0x6836_049b));
+        assert_eq!((node.hops_away, node.snr), (Some(2), -16.25));
+        assert_eq!(node.user.unwrap().short_name(), "T01");
     }
 
     #[test]

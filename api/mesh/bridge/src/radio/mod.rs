@@ -1,9 +1,11 @@
 //! A task that owns the connection to the radio and reconnects after failures.
 //!
+//! - `known_nodes`: passes the radio's node database on to the relay.
 //! - `port`: parses and opens the radio's serial path or TCP address.
 //! - `serial`: async serial port I/O.
 //! - `session`: the protocol state machine, without I/O.
 
+mod known_nodes;
 mod port;
 mod serial;
 mod session;
@@ -164,11 +166,13 @@ struct RadioTask {
 impl RadioTask {
     async fn run(mut self) -> Result<(), HandleDropped> {
         let mut failover = Failover::new(1);
+        let mut session = RadioSession::new(Instant::now());
         loop {
             let started_at = Instant::now();
             match self.port.open().await {
                 Ok(stream) => {
-                    let error = self.run_session(stream).await?;
+                    session.reset(Instant::now());
+                    let error = self.run_session(stream, &mut session).await?;
                     self.log.warn(&error);
                     self.emit(RadioEvent::Disconnected).await?;
                 }
@@ -192,8 +196,8 @@ impl RadioTask {
     async fn run_session(
         &mut self,
         mut stream: Box<dyn Duplex>,
+        session: &mut RadioSession,
     ) -> Result<ConnectionError, HandleDropped> {
-        let mut session = RadioSession::new(Instant::now());
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut accepted = None;
         // Acknowledgment token of the last text message, kept until the radio reports whether it

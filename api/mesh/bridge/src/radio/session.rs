@@ -12,7 +12,7 @@ use heliograph_mesh_wire::{
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::RadioInfo;
+use super::{RadioInfo, known_nodes::KnownNodes};
 use crate::backlog::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// Maximum time to wait for the radio's configuration. It usually takes 1 to 2 seconds, or 10
@@ -20,6 +20,11 @@ use crate::backlog::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between configuration requests while the radio's MQTT proxy mode is disabled.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// The id of a configuration request that includes the node database. Any ordinary id would do.
+const FULL_CONFIG_ID: u32 = 1;
+/// Time without mesh traffic after which the bridge requests the configuration again. If the bridge
+/// missed the notice of a restart, the radio responds to heartbeats but passes on nothing else.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Interval between heartbeats. The radio closes idle connections after 15 minutes, and its replies
 /// show that it is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -75,11 +80,25 @@ pub(super) struct RadioSession {
     last_received_at: Instant,
     last_sent_at: Instant,
     idle_timeout: Duration,
+    /// Time of the last message that a radio sends only after a configuration request.
+    last_traffic_at: Instant,
+    /// The configuration that was last reported as ready, while a quiet radio is being checked.
+    unchanged_config: Option<RadioInfo>,
+    known_nodes: KnownNodes,
 }
 
 impl RadioSession {
     /// Creates a session and queues the wake-up bytes and a configuration request.
     pub(super) fn new(now: Instant) -> Self {
+        Self::with_known_nodes(KnownNodes::default(), now)
+    }
+
+    /// Starts over for a new connection. Keeps only the radio's node database.
+    pub(super) fn reset(&mut self, now: Instant) {
+        *self = Self::with_known_nodes(std::mem::take(&mut self.known_nodes), now);
+    }
+
+    fn with_known_nodes(known_nodes: KnownNodes, now: Instant) -> Self {
         let (decoder, number, mqtt, has_uplink, has_downlink) = Default::default();
         let mut session = Self {
             decoder,
@@ -94,6 +113,9 @@ impl RadioSession {
             last_received_at: now,
             last_sent_at: now,
             idle_timeout: FIRST_FRAME_TIMEOUT,
+            last_traffic_at: now,
+            unchanged_config: None,
+            known_nodes,
         };
         session.request_config(now);
         session
@@ -102,7 +124,9 @@ impl RadioSession {
     fn request_config(&mut self, now: Instant) {
         (self.number, self.mqtt, self.has_uplink, self.has_downlink) = Default::default();
         self.request_config_at = Some(now + CONFIG_TIMEOUT);
-        self.send(ToRadioPayload::WantConfig(CONFIG_ONLY_ID), now);
+        self.unchanged_config = None;
+        let id = if self.known_nodes.needs_download() { FULL_CONFIG_ID } else { CONFIG_ONLY_ID };
+        self.send(ToRadioPayload::WantConfig(id), now);
     }
 
     fn send(&mut self, payload: ToRadioPayload, now: Instant) {
@@ -120,9 +144,12 @@ impl RadioSession {
         std::mem::take(&mut self.output)
     }
 
-    /// Returns `true` if [`RadioSession::forward`] may be called now.
+    /// Returns `true` if [`RadioSession::forward`] may be called now. A radio discards MQTT
+    /// messages until it has sent its configuration.
     pub(super) fn can_forward(&self) -> bool {
-        self.next_send_at.is_none() && self.pending_text.is_none()
+        self.request_config_at.is_none()
+            && self.next_send_at.is_none()
+            && self.pending_text.is_none()
     }
 
     /// Queues a message to be written to the radio. Returns `false` if the message is too large for
@@ -153,6 +180,9 @@ impl RadioSession {
     pub(super) fn poll_event(&mut self, now: Instant) -> Option<RadioSessionEvent> {
         while let Some(message) = self.decoder.next_message::<FromRadio>() {
             (self.last_received_at, self.idle_timeout) = (now, IDLE_TIMEOUT);
+            if !matches!(message.payload, Some(FromRadioPayload::QueueStatus(_)) | None) {
+                self.last_traffic_at = now;
+            }
             match message.payload {
                 Some(FromRadioPayload::MyInfo(info)) => self.number = Some(NodeNum(info.number)),
                 Some(FromRadioPayload::ModuleConfig(module)) => {
@@ -162,6 +192,13 @@ impl RadioSession {
                     let settings = channel.settings.unwrap_or_default();
                     self.has_uplink |= settings.uplink_enabled;
                     self.has_downlink |= settings.downlink_enabled;
+                }
+                Some(FromRadioPayload::KnownNode(entry)) if self.request_config_at.is_some() => {
+                    // A large database takes a while, so wait as long as entries keep arriving.
+                    self.request_config_at = Some(now + CONFIG_TIMEOUT);
+                    if let Some(number) = self.number {
+                        self.known_nodes.on_entry(number, entry);
+                    }
                 }
                 Some(FromRadioPayload::ConfigComplete(_)) if self.request_config_at.is_some() => {
                     if let Some(event) = self.evaluate_config(now) {
@@ -173,10 +210,11 @@ impl RadioSession {
                 Some(FromRadioPayload::MqttProxy(message)) if is_valid_publish(&message) => {
                     return Some(RadioSessionEvent::Publish(message));
                 }
-                Some(FromRadioPayload::Packet(packet))
-                    if self.number == Some(packet.recipient()) =>
-                {
-                    return Some(RadioSessionEvent::Received(packet));
+                Some(FromRadioPayload::Packet(packet)) => {
+                    self.known_nodes.on_packet(&packet);
+                    if self.number == Some(packet.recipient()) {
+                        return Some(RadioSessionEvent::Received(packet));
+                    }
                 }
                 Some(FromRadioPayload::QueueStatus(status)) => {
                     let pending_text = self.pending_text.take_if(|(id, _)| *id == status.packet_id);
@@ -187,6 +225,11 @@ impl RadioSession {
                 _ => {}
             }
         }
+        if self.request_config_at.is_none()
+            && let Some(message) = self.known_nodes.next_message()
+        {
+            return Some(RadioSessionEvent::Publish(message));
+        }
         self.pending_text
             .take_if(|(_, expires_at)| now >= *expires_at)
             .map(|(id, _)| RadioSessionEvent::Queued(id, 0))
@@ -196,15 +239,23 @@ impl RadioSession {
     /// radio can be used. Returns `None` if the configuration is incomplete. The session then
     /// requests it again later.
     fn evaluate_config(&mut self, now: Instant) -> Option<RadioSessionEvent> {
-        let number = self.number.filter(|number| number.is_unicast())?;
+        self.number.filter(|number| number.is_unicast())?;
         let mqtt = self.mqtt.as_ref()?;
         if !mqtt.enabled || !mqtt.proxy_enabled {
             self.request_config_at = Some(now + CONFIG_POLL_INTERVAL);
             return Some(RadioSessionEvent::ProxyDisabled);
         }
         self.request_config_at = None;
-        Some(RadioSessionEvent::Ready(RadioInfo {
-            number,
+        let config = self.config()?;
+        (self.unchanged_config.take().as_ref() != Some(&config))
+            .then_some(RadioSessionEvent::Ready(config))
+    }
+
+    /// Returns the configuration that the radio has sent so far.
+    fn config(&self) -> Option<RadioInfo> {
+        let mqtt = self.mqtt.as_ref()?;
+        Some(RadioInfo {
+            number: self.number?,
             root_topic: if mqtt.root.is_empty() {
                 DEFAULT_ROOT_TOPIC.into()
             } else {
@@ -213,7 +264,7 @@ impl RadioSession {
             is_encrypted: mqtt.encryption_enabled,
             has_uplink: self.has_uplink,
             has_downlink: self.has_downlink,
-        }))
+        })
     }
 
     /// Returns the time at which [`RadioSession::tick`] must next be called.
@@ -235,6 +286,11 @@ impl RadioSession {
         self.next_send_at = self.next_send_at.filter(|next_send_at| now < *next_send_at);
         if self.request_config_at.is_some_and(|request_config_at| now >= request_config_at) {
             self.request_config(now);
+        } else if self.request_config_at.is_none() && now >= self.last_traffic_at + QUIET_TIMEOUT {
+            let (number, config) = (self.number, self.config());
+            self.request_config(now);
+            // Keep the number, so that a packet that is already on its way is not dropped.
+            (self.number, self.unchanged_config) = (number, config);
         } else if now >= self.last_sent_at + HEARTBEAT_INTERVAL {
             self.send(ToRadioPayload::Heartbeat(()), now);
         }
@@ -255,8 +311,8 @@ fn is_valid_publish(message: &MqttProxyMessage) -> bool {
 mod tests {
     use bytes::Bytes;
     use heliograph_mesh_wire::{
-        Packet,
-        stream::{ChannelSettings, ChannelSlot, ModuleConfig, MyNodeInfo, QueueStatus},
+        Packet, User,
+        stream::{ChannelSettings, ChannelSlot, KnownNode, ModuleConfig, MyNodeInfo, QueueStatus},
     };
 
     use super::*;
@@ -310,7 +366,7 @@ mod tests {
         MqttProxyMessage { topic: topic.into(), data: envelope.to_bytes() }
     }
 
-    const WANT_CONFIG: ToRadioPayload = ToRadioPayload::WantConfig(CONFIG_ONLY_ID);
+    const WANT_CONFIG: ToRadioPayload = ToRadioPayload::WantConfig(FULL_CONFIG_ID);
 
     #[test]
     fn radio_is_ready_after_sending_its_config() {
@@ -384,7 +440,8 @@ mod tests {
             now = session.deadline();
             assert_eq!(session.tick(now), Ok(()));
             assert_eq!(sent_payloads(&mut session), [ToRadioPayload::Heartbeat(())]);
-            receive(&mut session, vec![FromRadioPayload::QueueStatus(QueueStatus::default())], now);
+            let status = FromRadioPayload::QueueStatus(QueueStatus::default());
+            receive(&mut session, vec![status, FromRadioPayload::Packet(Packet::default())], now);
         }
         let last_received_at = now;
         while session.tick(now).is_ok() {
@@ -397,6 +454,52 @@ mod tests {
             (Ok(()), 2)
         );
         assert_eq!(unresponsive.tick(start + FIRST_FRAME_TIMEOUT), Err(RadioTimeout));
+    }
+
+    /// Some firmware drops the connection whenever it sends a large node database:
+    /// <https://github.com/meshtastic/firmware/issues/11822>.
+    #[test]
+    fn interrupted_node_database_is_passed_on_and_not_requested_again() {
+        let now = Instant::now();
+        let mut session = RadioSession::new(now);
+        assert_eq!(sent_payloads(&mut session), [ToRadioPayload::WantConfig(FULL_CONFIG_ID)]);
+        let user = Some(User::new(NodeNum(8), "", "", &[2; 32]));
+        let entry = KnownNode { number: 8, user, last_heard: 5, ..KnownNode::default() };
+        let mut frames = config_frames(|_| {});
+        *frames.last_mut().unwrap() = FromRadioPayload::KnownNode(entry.clone());
+        assert_eq!(receive(&mut session, frames, now), []);
+        session.reset(now);
+        assert_eq!(sent_payloads(&mut session), [ToRadioPayload::WantConfig(CONFIG_ONLY_ID)]);
+        let (topic, data) = ("kosmo/mesh/nodes/!00000007".into(), entry.encode_to_vec().into());
+        let published = RadioSessionEvent::Publish(MqttProxyMessage { topic, data });
+        let events = receive(&mut session, config_frames(|_| {}), now);
+        assert_eq!(events, [RadioSessionEvent::Ready(radio_info()), published]);
+    }
+
+    /// A serial client gets nothing from a restarted radio until it requests the configuration:
+    /// <https://github.com/meshtastic/Meshtastic-arduino/pull/32>. Here the radio restarts in the
+    /// middle of a frame, which swallows the notice of the restart.
+    #[test]
+    fn config_is_requested_again_after_an_unnoticed_restart() {
+        let start = Instant::now();
+        let mut session = RadioSession::new(start);
+        receive(&mut session, config_frames(|_| {}), start);
+        sent_payloads(&mut session);
+        let message = MqttProxyMessage { topic: "t".into(), data: vec![0; 100].into() };
+        let payload = Some(FromRadioPayload::MqttProxy(message));
+        session.handle_input(&encode_frame(&FromRadio { id: 1, payload })[..30]);
+        receive(&mut session, vec![FromRadioPayload::Rebooted(true)], start);
+        session.handle_input(&[b' '; 200]);
+        let requested_at = (0..20).find_map(|_| {
+            let now = session.deadline();
+            receive(&mut session, vec![FromRadioPayload::QueueStatus(QueueStatus::default())], now);
+            assert_eq!(session.tick(now), Ok(()));
+            sent_payloads(&mut session).contains(&WANT_CONFIG).then_some(now)
+        });
+        let now = requested_at.expect("the session should request the configuration");
+        assert!(now >= start + QUIET_TIMEOUT && !session.can_forward());
+        assert_eq!(receive(&mut session, config_frames(|_| {}), now), []);
+        assert!(session.can_forward());
     }
 
     #[test]
