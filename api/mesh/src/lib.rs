@@ -44,6 +44,7 @@
 //! - `accounts`, `billing`, `webhooks`, `push`, `messages`, `plans`, `blocks`, `nodes`, `gateways`:
 //!   the domains. Each has HTTP handlers, usually in `routes.rs`. Its
 //!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
+//! - `weather`: the measurements of radios with weather sensors.
 //! - `auth`: access tokens and account lookup.
 //! - `mqtt`: the MQTT endpoint.
 //! - `packets`: decoding and construction of Meshtastic packets.
@@ -81,6 +82,7 @@ mod service_node;
 mod simulation_tests;
 #[cfg(test)]
 mod test_world;
+mod weather;
 mod webhooks;
 mod word_filter;
 

@@ -68,7 +68,11 @@ pub(crate) const METRICS: MetricSet = MetricSet {
     ],
     labels: &[
         (PACKETS_TRANSMITTED, "kind", &["message", "announcement", "acknowledgement"]),
-        (PACKETS_RECEIVED, "kind", &["message", "text", "name", "outcome", "position", "other"]),
+        (
+            PACKETS_RECEIVED,
+            "kind",
+            &["message", "text", "name", "outcome", "position", "weather", "other"],
+        ),
         (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
         (WEBHOOK_DELIVERIES, "outcome", &["accepted", "rejected", "unreachable"]),
     ],

@@ -16,6 +16,7 @@ use crate::{
         gateway::TransmitJob,
         message::{PacketContent, RxMetadata},
         node::{GeoPosition, NodeUser, SenderInfo},
+        weather::WeatherRow,
     },
 };
 
@@ -35,6 +36,8 @@ pub(crate) enum UplinkPayload {
     RoutingStatus(u32, u32),
     /// The position that the sender shares.
     Position(GeoPosition),
+    /// The weather measurements that the sender shares.
+    Weather(WeatherRow),
     /// An end-to-end encrypted message that only the recipient can read.
     Encrypted(PacketContent),
     /// Any other payload. Its content is ignored.
@@ -105,6 +108,11 @@ fn decode_channel_packet(packet: &Packet, gateway: u32, data: &Data) -> UplinkPa
         data.as_position()
     {
         return UplinkPayload::Position(GeoPosition { latitude, longitude });
+    }
+    // Measurements that a radio sends to one other radio are not meant for the public.
+    if let Some(sensors) = data.as_environment().filter(|_| !packet.recipient().is_unicast()) {
+        let weather = WeatherRow::from_sensors(&sensors, u64::from(packet.rx_time) * 1000);
+        return weather.map_or(UplinkPayload::Other, UplinkPayload::Weather);
     }
     // A gateway always appears in the public list of radios. Connecting it to the Internet counts
     // as its owner's consent.

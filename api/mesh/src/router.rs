@@ -27,6 +27,7 @@ use crate::{
     nodes::{self, NodeService},
     plans::{self, PlanCatalog, PlanService},
     push::{self, PushNotifier},
+    weather::{self, WeatherService},
     webhooks::{self, WebhookService},
     word_filter::WordFilter,
 };
@@ -49,6 +50,7 @@ pub(crate) struct HttpServices {
     plans: Arc<PlanService>,
     pub(crate) billing: Arc<BillingService>,
     nodes: Arc<NodeService>,
+    weather: Arc<WeatherService>,
     messages: Arc<MessageService>,
     feed: Arc<FeedService>,
     webhooks: Arc<WebhookService>,
@@ -93,6 +95,7 @@ impl HttpServices {
                 public_url: config.public_url.clone(),
             }),
             nodes: Arc::new(NodeService::new(cluster.clone())),
+            weather: Arc::new(WeatherService::new(cluster.clone())),
             messages: Arc::new(MessageService {
                 cluster: cluster.clone(),
                 accounts: resolver,
@@ -200,6 +203,7 @@ impl HttpServices {
             .add("mesh_message", messages, auth.protect(routes!(get_message, delete_message)))
             .add("mesh_nodes", nodes, auth.protect(routes!(list_nodes)))
             .add("mesh_nodes", nodes, auth.protect(routes!(get_node)))
+            .add("mesh_nodes", &self.weather, auth.protect(routes!(weather::list_weather_stations)))
             .add("mesh_changes", feed, auth.protect(routes!(list_changes)))
             .add("mesh_changes", feed, auth.protect(routes!(list_inbox)))
             .add("mesh_stream", feed, auth.protect(routes!(stream_changes)))

@@ -261,6 +261,7 @@ impl ConnectedGateway {
             UplinkPayload::RoutingStatus(..) => "outcome",
             UplinkPayload::Encrypted(_) => "message",
             UplinkPayload::Position(_) => "position",
+            UplinkPayload::Weather(_) => "weather",
             UplinkPayload::Other => "other",
         };
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);

@@ -25,6 +25,7 @@ use crate::{
         gateway::{NeighborRow, gateway_entity},
         message::{PacketContent, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
+        weather::WeatherRow,
     },
     nodes::{
         self,
@@ -34,6 +35,7 @@ use crate::{
     plans::PlanCatalog,
     push::PushNotifier,
     service_node::ServiceNode,
+    weather,
 };
 
 /// Minimum time between two writes that record that this gateway received a packet from the same
@@ -177,6 +179,7 @@ impl UplinkHandler {
                 entities.transact(&gateway_id, idempotency_key, deadline, record).await?;
                 None
             }
+            UplinkPayload::Weather(row) => self.on_weather(from, row).await.map(|()| None)?,
             UplinkPayload::RoutingStatus(request_id, error) => {
                 let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
                 let report = |txn: &mut Transaction<'_>| {
@@ -212,6 +215,11 @@ impl UplinkHandler {
             Some(owner) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
             None => Ok(None),
         }
+    }
+
+    async fn on_weather(&self, from: u32, row: WeatherRow) -> Result<(), ClusterError> {
+        let record = |txn: &mut Transaction<'_>| weather::record(txn, from, row);
+        self.cluster.transact(&gateway_entity(self.number), record).await
     }
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that

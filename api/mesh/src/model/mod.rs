@@ -13,3 +13,4 @@ pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod node_set;
 pub(crate) mod send_options;
+pub(crate) mod weather;

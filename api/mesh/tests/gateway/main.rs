@@ -13,4 +13,5 @@ mod json_bridge;
 mod messaging;
 mod scripted_gateway;
 mod support;
+mod weather;
 mod websocket;

@@ -2,6 +2,7 @@
 //!
 //! - `messages`: protobuf messages, defined from the field numbers seen on the wire. No Meshtastic
 //!   source files are copied or compiled in.
+//! - `telemetry`: the protobuf messages of weather sensors.
 //! - `node_num`: node numbers and their text form.
 //! - `packet_builder`: construction of outgoing packets.
 //! - `channel`: encryption with a shared channel key.
@@ -42,6 +43,7 @@ mod packet_builder;
 mod pki;
 pub mod plaintext;
 pub mod stream;
+mod telemetry;
 
 pub use channel::{Channel, KeyTooLong};
 pub use hops::with_hops;
@@ -53,6 +55,7 @@ pub use packet_builder::{PacketBuilder, packet_priority};
 pub use pki::{
     PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
 };
+pub use telemetry::Environment;
 
 /// Channel id of envelopes whose packet is encrypted for a single recipient.
 pub const PKI_CHANNEL: &str = "PKI";

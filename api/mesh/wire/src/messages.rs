@@ -371,7 +371,7 @@ impl Data {
         (self.port() == PortNum::Text).then(|| str::from_utf8(&self.payload).ok()).flatten()
     }
 
-    fn new(port: PortNum, payload: Vec<u8>) -> Self {
+    pub(crate) fn new(port: PortNum, payload: Vec<u8>) -> Self {
         // Set the flag that allows gateways to upload the message to MQTT, because all messages
         // that Heliograph creates travel over MQTT.
         Self { port: port.into(), payload: payload.into(), bitfield: Some(1), ..Self::default() }

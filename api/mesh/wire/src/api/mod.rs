@@ -8,13 +8,14 @@ mod accounts;
 mod admin;
 mod billing;
 mod messages;
+mod weather;
 mod webhooks;
 
 use std::fmt;
 
 use serde::Serialize as _;
 
-pub use self::{accounts::*, admin::*, billing::*, messages::*, webhooks::*};
+pub use self::{accounts::*, admin::*, billing::*, messages::*, weather::*, webhooks::*};
 
 /// Implements `Display` for an enum, with the name that each variant has in JSON.
 macro_rules! display_json_name {
