@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_cluster_api::entities::{EntityWatch, Transaction};
+use heliograph_cluster_api::entities::{EntityError, EntityWatch, Transaction};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -25,7 +25,7 @@ use crate::{
     gateways::jobs_and_neighbors::{self, TransmitSchedule},
     metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
     model::gateway::{PasswordHash, gateway_entity},
-    mqtt::{Downlink, GatewayLink, GatewayPublish, TopicFilters},
+    mqtt::{Downlink, GatewayLink, GatewayPublish, NotStored, TopicFilters},
     packets::{self, Uplink, UplinkPayload},
     service_node::ServiceNode,
 };
@@ -73,8 +73,9 @@ struct JobWatch {
 }
 
 impl GatewayLink for ConnectedGateway {
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()> {
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>> {
         Box::pin(async move {
+            let is_envelope = matches!(published, GatewayPublish::Envelope(_));
             let result = match published {
                 _ if self.is_revoked() => Ok(()),
                 GatewayPublish::Envelope(envelope) => self.on_envelope(&envelope).await,
@@ -91,10 +92,16 @@ impl GatewayLink for ConnectedGateway {
                     self.uplink.on_text_status(&status).await
                 }
             };
-            // Dropping the packet is safe, because radios resend unacknowledged messages.
-            if let Err(error) = result {
-                tracing::debug!(%error, "failed to store packet from gateway");
-            }
+            let Err(error) = result else { return Ok(()) };
+            tracing::debug!(%error, "failed to store packet from gateway");
+            // Dropping an envelope is safe, because radios resend unacknowledged messages. A
+            // plaintext message is already acknowledged by the gateway's radio, so the gateway has
+            // the only copy.
+            let is_temporary = matches!(
+                error,
+                ClusterError::Failed(EntityError::Overloaded | EntityError::Unavailable)
+            );
+            if is_temporary && !is_envelope { Err(NotStored) } else { Ok(()) }
         })
     }
 

@@ -17,10 +17,15 @@ pub(super) use v5::{DisconnectReasonCode, PublishAckReason};
 use super::{
     LoginError,
     topics::{SubscribeError, SubscriptionOptions},
+    validation::{Violation, check_packet},
 };
 
 /// Maximum size of an incoming packet. Radios publish about 500 bytes.
 pub(super) const MAX_PACKET_BYTES: u32 = 4096;
+/// Smallest packet size limit that a client may set. A CONNACK must fit within the limit.
+const MIN_CLIENT_PACKET_BYTES: u32 = 64;
+/// The name and level with which a CONNECT packet of MQTT 3.1, 3.1.1 and 5 starts.
+const PROTOCOLS: [&[u8]; 3] = [b"\0\x06MQIsdp\x03", b"\0\x04MQTT\x04", b"\0\x04MQTT\x05"];
 /// CONNACK for an unsupported protocol version. It uses the 3.1.1 format, the oldest supported one.
 pub(super) const CONNACK_UNSUPPORTED_PROTOCOL: [u8; 4] = [0x20, 2, 0, 1];
 
@@ -45,6 +50,8 @@ pub(super) struct Publish {
     pub(super) packet_id: Option<NonZeroU16>,
     /// Whether the publish is a retransmission.
     pub(super) dup: bool,
+    /// The MQTT 5 properties, if there are any, and an upper bound on their encoded size.
+    pub(super) properties: Option<Box<(v5::PublishProperties, usize)>>,
 }
 
 /// The fields of a CONNECT packet.
@@ -60,6 +67,30 @@ pub(super) struct Connect {
     pub(super) max_packet_bytes: u32,
 }
 
+/// The reason why a CONNECT packet is rejected before the login is checked.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ConnectError {
+    /// The client asks to resume a session, but has no client id.
+    MissingClientId,
+    /// The packet is invalid, or requires an unsupported feature.
+    Invalid(DisconnectReasonCode),
+}
+
+impl From<DisconnectReasonCode> for ConnectError {
+    fn from(reason: DisconnectReasonCode) -> Self {
+        Self::Invalid(reason)
+    }
+}
+
+impl From<DecodeError> for ConnectError {
+    fn from(error: DecodeError) -> Self {
+        match error {
+            DecodeError::InvalidClientId => Self::MissingClientId,
+            error => Self::Invalid(to_disconnect_reason(error)),
+        }
+    }
+}
+
 /// The fields of a successful CONNACK packet.
 pub(super) struct ConnAck {
     /// The server's keep-alive in seconds, if it differs from the requested value.
@@ -73,54 +104,80 @@ pub(super) struct ConnAck {
 /// Decoder and encoder state for one MQTT version.
 pub(super) enum MqttCodec {
     V3(v3::Codec),
-    V5(v5::Codec),
+    /// Also holds the size of the largest packet that the client accepts.
+    V5(v5::Codec, u32),
 }
 
 impl MqttCodec {
     /// Detects the MQTT version from the client's first bytes. Returns `None` if more input is
     /// needed.
     pub(super) fn detect(input: &mut BytesMut) -> Result<Option<Self>, DecodeError> {
-        Ok(VersionCodec.decode(input)?.map(|version| match version {
+        let version = VersionCodec.decode(input)?;
+        // The library does not check that the protocol's name matches its level.
+        let body =
+            input.iter().skip(1).position(|byte| byte & 0x80 == 0).map(|at| &input[at + 2..]);
+        let is_supported = |body: &[u8]| PROTOCOLS.iter().any(|known| body.starts_with(known));
+        if version.is_some() && !body.is_some_and(is_supported) {
+            return Err(DecodeError::InvalidProtocol);
+        }
+        Ok(version.map(|version| match version {
             ProtocolVersion::MQTT3 => Self::V3(v3::Codec::new(MAX_PACKET_BYTES)),
-            ProtocolVersion::MQTT5 => Self::V5(v5::Codec::new(MAX_PACKET_BYTES, 0)),
+            ProtocolVersion::MQTT5 => Self::V5(v5::Codec::new(MAX_PACKET_BYTES, 0), u32::MAX),
         }))
     }
 
     pub(super) fn is_v5(&self) -> bool {
-        matches!(self, Self::V5(_))
+        matches!(self, Self::V5(..))
+    }
+
+    /// Checks the next packet. Returns `false` if more input is needed.
+    fn check(&self, input: &[u8]) -> Result<bool, DisconnectReasonCode> {
+        check_packet(input, self.is_v5(), MAX_PACKET_BYTES as usize).map_err(|error| match error {
+            Violation::Malformed => DisconnectReasonCode::MalformedPacket,
+            Violation::Protocol => DisconnectReasonCode::ProtocolError,
+        })
     }
 
     /// Decodes the CONNECT packet. Returns `None` if more input is needed.
     pub(super) fn decode_connect(
         &mut self,
         input: &mut BytesMut,
-    ) -> Result<Option<Connect>, DisconnectReasonCode> {
+    ) -> Result<Option<Connect>, ConnectError> {
+        if !self.check(input)? {
+            return Ok(None);
+        }
         let connect = match self {
-            Self::V3(codec) => match codec.decode(input).map_err(to_disconnect_reason)? {
+            Self::V3(codec) => match codec.decode(input)? {
                 None => return Ok(None),
                 Some((v3::Packet::Connect(connect), _)) => Connect {
                     client_id: connect.client_id.into(),
                     username: connect.username.unwrap_or_default().into(),
-                    password: decode_password(connect.password)?,
+                    password: decode_password(connect.password),
                     keep_alive: connect.keep_alive,
                     receive_max: u16::MAX,
                     max_packet_bytes: u32::MAX,
                 },
-                Some(_) => return Err(DisconnectReasonCode::ProtocolError),
+                Some(_) => return Err(DisconnectReasonCode::ProtocolError.into()),
             },
-            Self::V5(codec) => match codec.decode(input).map_err(to_disconnect_reason)? {
+            Self::V5(codec, max_packet_bytes) => match codec.decode(input)? {
                 None => return Ok(None),
                 Some((v5::Packet::Connect(connect), _)) => {
+                    *max_packet_bytes = connect.max_packet_size.map_or(u32::MAX, Into::into);
+                    if *max_packet_bytes < MIN_CLIENT_PACKET_BYTES {
+                        return Err(DisconnectReasonCode::ImplementationSpecificError.into());
+                    }
                     if connect.auth_method.is_some() {
-                        return Err(DisconnectReasonCode::BadAuthenticationMethod);
+                        return Err(DisconnectReasonCode::BadAuthenticationMethod.into());
                     }
                     // Will messages are accepted but never published. Reject those that require
                     // unsupported features.
                     if let Some(will) = &connect.last_will {
                         match will.qos {
-                            QoS::ExactlyOnce => return Err(DisconnectReasonCode::QosNotSupported),
+                            QoS::ExactlyOnce => {
+                                return Err(DisconnectReasonCode::QosNotSupported.into());
+                            }
                             _ if will.retain => {
-                                return Err(DisconnectReasonCode::RetainNotSupported);
+                                return Err(DisconnectReasonCode::RetainNotSupported.into());
                             }
                             _ => {}
                         }
@@ -128,13 +185,13 @@ impl MqttCodec {
                     Connect {
                         client_id: connect.client_id.into(),
                         username: connect.username.unwrap_or_default().into(),
-                        password: decode_password(connect.password)?,
+                        password: decode_password(connect.password),
                         keep_alive: connect.keep_alive,
                         receive_max: connect.receive_max.map_or(u16::MAX, NonZeroU16::get),
-                        max_packet_bytes: connect.max_packet_size.map_or(u32::MAX, Into::into),
+                        max_packet_bytes: *max_packet_bytes,
                     }
                 }
-                Some(_) => return Err(DisconnectReasonCode::ProtocolError),
+                Some(_) => return Err(DisconnectReasonCode::ProtocolError.into()),
             },
         };
         Ok(Some(connect))
@@ -145,16 +202,19 @@ impl MqttCodec {
         &mut self,
         input: &mut BytesMut,
     ) -> Result<Option<ClientPacket>, DisconnectReasonCode> {
+        if !self.check(input)? {
+            return Ok(None);
+        }
         match self {
             Self::V3(codec) => codec
                 .decode(input)
                 .map_err(to_disconnect_reason)?
-                .map(|(packet, _)| convert_v3(packet))
+                .map(|(packet, length)| convert_v3(packet, length as usize))
                 .transpose(),
-            Self::V5(codec) => codec
+            Self::V5(codec, _) => codec
                 .decode(input)
                 .map_err(to_disconnect_reason)?
-                .map(|(packet, _)| convert_v5(packet))
+                .map(|(packet, length)| convert_v5(packet, length as usize))
                 .transpose(),
         }
     }
@@ -198,11 +258,12 @@ impl MqttCodec {
         self.encode_connack_error(v3, v5::ConnectAckReason::ClientIdentifierNotValid, out);
     }
 
-    /// Writes a CONNACK for an invalid CONNECT packet. Writes nothing for MQTT 3.1.1, which has no
-    /// such codes.
-    pub(super) fn reject_connect(&mut self, reason: DisconnectReasonCode, out: &mut BytesMut) {
+    /// Writes a CONNACK for an invalid CONNECT packet, if the client's MQTT version has a code for
+    /// the error.
+    pub(super) fn reject_connect(&mut self, error: ConnectError, out: &mut BytesMut) {
+        let ConnectError::Invalid(reason) = error else { return self.reject_client_id(out) };
         let reason = v5::ConnectAckReason::try_from(u8::from(reason));
-        if let (Self::V5(_), Ok(reason)) = (&self, reason) {
+        if let (Self::V5(..), Ok(reason)) = (&self, reason) {
             self.encode_connack_error(v3::ConnectAckReason::Reserved, reason, out);
         }
     }
@@ -304,11 +365,11 @@ impl MqttCodec {
             topic: publish.topic.into(),
             packet_id: publish.packet_id,
             payload: publish.payload,
-            properties: None,
+            properties: publish.properties.map(|properties| properties.0),
         });
         match self {
             Self::V3(codec) => codec.encode(v3::Packet::Publish(packet), out),
-            Self::V5(codec) => codec.encode(v5::Packet::Publish(packet), out),
+            Self::V5(codec, _) => codec.encode(v5::Packet::Publish(packet), out),
         }
         .expect("outgoing publishes are below the MQTT size limit");
     }
@@ -320,7 +381,7 @@ impl MqttCodec {
         reason_code: DisconnectReasonCode,
         out: &mut BytesMut,
     ) {
-        if let Self::V5(codec) = self {
+        if let Self::V5(codec, _) = self {
             let disconnect = v5::Disconnect { reason_code, ..v5::Disconnect::default() };
             codec
                 .encode(v5::Packet::Disconnect(disconnect), out)
@@ -334,11 +395,16 @@ impl MqttCodec {
         v3: impl FnOnce() -> v3::Packet,
         v5: impl FnOnce() -> v5::Packet,
     ) {
+        let start = out.len();
         match self {
             Self::V3(codec) => codec.encode(v3(), out),
-            Self::V5(codec) => codec.encode(v5(), out),
+            Self::V5(codec, _) => codec.encode(v5(), out),
         }
         .expect("control packets are below the MQTT size limit");
+        // MQTT 5 requires the server to discard a packet that exceeds the client's limit.
+        if matches!(self, Self::V5(_, max_bytes) if out.len() - start > *max_bytes as usize) {
+            out.truncate(start);
+        }
     }
 }
 
@@ -347,7 +413,8 @@ pub(super) fn max_encoded_len(publish: &Publish) -> usize {
     // Bytes that a PUBLISH packet needs besides its topic and payload: the fixed header (4), the
     // topic length (2), the packet id (2) and the empty MQTT 5 properties (1).
     const OVERHEAD_BYTES: usize = 4 + 2 + 2 + 1;
-    publish.topic.len() + publish.payload.len() + OVERHEAD_BYTES
+    let properties_bytes = publish.properties.as_ref().map_or(0, |properties| properties.1);
+    publish.topic.len() + publish.payload.len() + properties_bytes + OVERHEAD_BYTES
 }
 
 fn to_qos(requires_ack: bool) -> QoS {
@@ -361,17 +428,23 @@ fn to_disconnect_reason(error: DecodeError) -> DisconnectReasonCode {
     }
 }
 
-fn decode_password(bytes: Option<Bytes>) -> Result<Zeroizing<String>, DisconnectReasonCode> {
-    let bytes = bytes.unwrap_or_default();
-    let text = str::from_utf8(&bytes).map_err(|_| DisconnectReasonCode::PayloadFormatInvalid)?;
-    Ok(Zeroizing::new(text.to_owned()))
+/// Converts a password to text. MQTT allows any bytes, so other bytes are just a wrong password.
+fn decode_password(bytes: Option<Bytes>) -> Zeroizing<String> {
+    Zeroizing::new(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
 }
 
-fn convert_publish(publish: types::Publish) -> Result<ClientPacket, DisconnectReasonCode> {
+/// Converts a PUBLISH packet whose body has `length` bytes.
+fn convert_publish(
+    publish: types::Publish,
+    length: usize,
+) -> Result<ClientPacket, DisconnectReasonCode> {
     if publish.qos == QoS::ExactlyOnce {
         return Err(DisconnectReasonCode::QosNotSupported);
     }
+    let properties_bytes = length - publish.topic.len() - publish.payload.len();
+    let properties = publish.properties.filter(|found| *found != v5::PublishProperties::default());
     Ok(ClientPacket::Publish(Publish {
+        properties: properties.map(|properties| Box::new((properties, properties_bytes))),
         topic: publish.topic.into(),
         payload: publish.payload,
         packet_id: publish.packet_id,
@@ -379,12 +452,12 @@ fn convert_publish(publish: types::Publish) -> Result<ClientPacket, DisconnectRe
     }))
 }
 
-fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, DisconnectReasonCode> {
+fn convert_v3(packet: v3::Packet, length: usize) -> Result<ClientPacket, DisconnectReasonCode> {
     // With MQTT 3.1.1, always send a client's own messages back to it. A radio takes this echo as
     // confirmation that its message arrived.
     let options = |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: true };
     Ok(match packet {
-        v3::Packet::Publish(publish) => convert_publish(*publish)?,
+        v3::Packet::Publish(publish) => convert_publish(*publish, length)?,
         v3::Packet::PublishAck { packet_id } => ClientPacket::PubAck(packet_id),
         v3::Packet::Subscribe { packet_id, topic_filters } => {
             let filters = topic_filters.into_iter();
@@ -401,7 +474,7 @@ fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, DisconnectReasonCode> 
     })
 }
 
-fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, DisconnectReasonCode> {
+fn convert_v5(packet: v5::Packet, length: usize) -> Result<ClientPacket, DisconnectReasonCode> {
     Ok(match packet {
         v5::Packet::Publish(publish) => {
             let alias = publish.properties.as_ref().and_then(|properties| properties.topic_alias);
@@ -411,7 +484,7 @@ fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, DisconnectReasonCode> 
                 publish if publish.topic.is_empty() => {
                     return Err(DisconnectReasonCode::ProtocolError);
                 }
-                _ => convert_publish(*publish)?,
+                _ => convert_publish(*publish, length)?,
             }
         }
         // Close the connection if the gateway rejects a message from the server. The message is

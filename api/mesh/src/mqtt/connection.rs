@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    Downlink, GatewayLink, Login, SessionRegistry,
+    Downlink, GatewayLink, Login, NotStored, SessionRegistry,
     codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, DisconnectReasonCode, MqttCodec},
     link::MqttPeer,
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
@@ -171,7 +171,7 @@ fn drive_session<'a>(
 ) -> impl Future<Output = io::Result<CloseReason>> + 'a {
     let link: &'a dyn GatewayLink = &**link;
     let mut timer = Box::pin(sleep_until(session.deadline()));
-    let mut pending_work: Option<BoxFuture<'a, ()>> = None;
+    let mut pending_work: Option<BoxFuture<'a, Result<(), NotStored>>> = None;
     let mut next_downlink: Option<BoxFuture<'a, Downlink>> = None;
     poll_fn(move |cx| {
         for _ in 0..STEPS_PER_POLL {
@@ -181,7 +181,7 @@ fn drive_session<'a>(
                     pending_work = Some(link.on_publish(published))
                 }
                 Ok(Some(SessionEvent::DownlinkAcked(id))) => {
-                    pending_work = Some(link.on_downlink_acked(id))
+                    pending_work = Some(link.on_downlink_acked(id).map(Ok).boxed())
                 }
                 Ok(None) => {}
                 Err(end) => return Poll::Ready(Ok(end)),
@@ -207,9 +207,13 @@ fn drive_session<'a>(
                     DisconnectReasonCode::SessionTakenOver,
                 )));
             }
-            if pending_work.take_if(|pending_work| pending_work.poll_unpin(cx).is_ready()).is_some()
+            if let Some(Poll::Ready(result)) = pending_work.as_mut().map(|work| work.poll_unpin(cx))
             {
-                session.complete_event(&mut socket.write_buf);
+                pending_work = None;
+                match result {
+                    Ok(()) => session.complete_event(&mut socket.write_buf),
+                    Err(NotStored) => session.fail_event(),
+                }
             } else if let Poll::Ready(progress) = socket.poll(session, cx) {
                 // Read from the socket before sending new messages. The number of unacknowledged
                 // messages is limited, and an incoming PUBACK may allow one more.

@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use super::{
-    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, SessionRegistry,
-    TopicFilters,
+    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, NotStored,
+    SessionRegistry, TopicFilters,
     connection::run_connection,
     session_tests::{GATEWAY, NODE_CONNECT, envelope, publish, subscribe},
     websocket::tunnel,
@@ -28,7 +28,7 @@ use super::{
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A backend that accepts empty passwords and records all events.
+/// A backend that accepts empty passwords, records all events, and fails to store plaintext.
 struct FakeBackend {
     events_tx: mpsc::UnboundedSender<String>,
     downlinks: Arc<Mutex<Vec<Downlink>>>,
@@ -55,11 +55,12 @@ impl Authenticator for FakeLink {
 }
 
 impl GatewayLink for FakeLink {
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()> {
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>> {
         Box::pin(async move {
-            let GatewayPublish::Envelope(envelope) = published else { return };
+            let GatewayPublish::Envelope(envelope) = published else { return Err(NotStored) };
             self.0.events_tx.send(format!("heard {}", envelope.len())).unwrap();
             self.0.committed.notified().await;
+            Ok(())
         })
     }
 
@@ -81,7 +82,7 @@ impl GatewayLink for FakeLink {
     }
 }
 
-struct Harness {
+pub(super) struct Harness {
     registry: Arc<SessionRegistry>,
     backend: Arc<FakeBackend>,
     events: mpsc::UnboundedReceiver<String>,
@@ -91,7 +92,7 @@ struct Harness {
 }
 
 impl Harness {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let (events_tx, events) = mpsc::unbounded_channel();
         let backend = Arc::new(FakeBackend {
             events_tx,
@@ -102,7 +103,7 @@ impl Harness {
         Self { registry, backend, events, drain: Arc::default() }
     }
 
-    fn connect(&self) -> DuplexStream {
+    pub(super) fn connect(&self) -> DuplexStream {
         let (client, server) = duplex(64 * 1024);
         let drain = Arc::clone(&self.drain);
         let reservation = MemoryBudget::standalone(1 << 20).reservation();
@@ -131,7 +132,7 @@ async fn expect_bytes(client: &mut DuplexStream, expected: &[u8]) {
     assert_eq!(received, expected);
 }
 
-async fn read_until_closed(mut client: DuplexStream) -> Vec<u8> {
+pub(super) async fn read_until_closed(mut client: DuplexStream) -> Vec<u8> {
     let mut rest = Vec::new();
     timeout(Duration::from_secs(3600), client.read_to_end(&mut rest)).await.unwrap().unwrap();
     rest
@@ -201,6 +202,7 @@ async fn rejected_connect_gets_matching_connack_code() {
     );
 }
 
+/// MQTT 3.1.1: 3.1.4-2. MQTT 5: 3.1.4-3.
 #[tokio::test(start_paused = true)]
 async fn reconnect_takes_over_previous_session() {
     let harness = Harness::new();

@@ -92,7 +92,7 @@ pub(crate) trait Authenticator: Send + Sync + 'static {
 pub(crate) trait GatewayLink: Send + Sync + 'static {
     /// Handles a message that the gateway published. The caller has checked that the message names
     /// this gateway and no other. The PUBACK is sent only after the returned future completes.
-    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()>;
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, Result<(), NotStored>>;
 
     /// Called when the gateway's MQTT subscriptions change. `filters` contains all current
     /// subscriptions.
@@ -106,6 +106,10 @@ pub(crate) trait GatewayLink: Send + Sync + 'static {
     /// `id`.
     fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
 }
+
+/// The cluster could not store a published message for now, and the gateway must send it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NotStored;
 
 /// A decoded publish from a gateway.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,6 +5,7 @@
 //! message to other clients.
 //!
 //! - `codec`: one packet representation for MQTT 3.1.1 and 5.
+//! - `validation`: the checks of the MQTT standards that the codec library omits.
 //! - `topics`: topic parsing and subscription filters.
 //! - `link`: the traits that the application implements.
 //! - `session`: the protocol state machine, without I/O.
@@ -13,6 +14,8 @@
 //! - `websocket`: MQTT over WebSocket.
 
 mod codec;
+#[cfg(test)]
+mod conformance_tests;
 mod connection;
 #[cfg(test)]
 mod connection_tests;
@@ -24,10 +27,13 @@ mod session_registry;
 #[cfg(test)]
 mod session_tests;
 mod topics;
+mod validation;
 pub(crate) mod websocket;
 
 pub(crate) use connection::serve;
-pub(crate) use link::{Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError};
+pub(crate) use link::{
+    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, NotStored,
+};
 pub(crate) use session_registry::SessionRegistry;
 #[cfg(test)]
 pub(crate) use topics::SubscriptionOptions;

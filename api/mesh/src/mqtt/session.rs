@@ -329,12 +329,25 @@ impl MqttSession {
         }
     }
 
+    /// Marks the message that `next_event` returned as not stored. MQTT has no way to ask for a
+    /// message again, so the session closes without acknowledging this or any later message. The
+    /// gateway resends them after it reconnects. A QoS 0 message is only dropped.
+    pub(super) fn fail_event(&mut self) {
+        self.is_processing = false;
+        let needs_puback = |task: &Task| matches!(task, Task::Uplink(uplink) if uplink.publish.packet_id.is_some());
+        if self.tasks.pop_front().as_ref().is_some_and(needs_puback) {
+            self.tasks.retain(|task| !needs_puback(task));
+            self.close_reason = Some(CloseReason::ByServer(DisconnectReasonCode::ServerBusy));
+        }
+    }
+
     /// Sends a message back to the gateway that published it, if the gateway subscribes to the
     /// topic. A radio takes this echo as confirmation that its message arrived. The echo uses QoS
     /// 0, because losing it is harmless.
     fn echo(&mut self, publish: Publish, out: &mut BytesMut) {
-        let should_echo =
-            self.filters.options_for(&publish.topic).is_some_and(|options| options.echo);
+        // A channel name may contain wildcards, but the server must not send them in a topic.
+        let should_echo = !publish.topic.contains(['+', '#'])
+            && self.filters.options_for(&publish.topic).is_some_and(|options| options.echo);
         if should_echo && max_encoded_len(&publish) <= self.max_packet_bytes {
             let echo = Publish { packet_id: None, dup: false, ..publish };
             self.codec.encode_publish(echo, out);
@@ -361,7 +374,7 @@ impl MqttSession {
         let Downlink { id, payload, needs_ack, .. } = downlink;
         let requires_ack = needs_ack && options.requires_ack;
         let packet_id = requires_ack.then(|| self.next_packet_id());
-        let publish = Publish { topic, payload, packet_id, dup: false };
+        let publish = Publish { topic, payload, packet_id, dup: false, properties: None };
         if max_encoded_len(&publish) > self.max_packet_bytes {
             // This should not happen, because valid messages from radios and web users are smaller
             // than a gateway's packet size limit.

@@ -49,7 +49,7 @@ pub(super) fn subscribe(id: u16, filter: &str, options: u8, is_v5: bool) -> Vec<
     packet(0x82, &body)
 }
 
-fn packet(header: u8, body: &[u8]) -> Vec<u8> {
+pub(super) fn packet(header: u8, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let length = match length {
         0..128 => vec![u8::try_from(length).unwrap()],
@@ -141,6 +141,7 @@ fn publish_is_forwarded_and_echoed_when_subscribed() {
     assert_eq!(node.process(&[0xe0, 0]), Err(CloseReason::ByClient));
 }
 
+/// MQTT 3.1.1: 3.3.5-2. MQTT 5: 3.4.2-1.
 #[test]
 fn publish_for_another_gateway_is_not_forwarded() {
     let other = NodeNum(0xa1b2_c3d5);
@@ -168,6 +169,7 @@ fn publish_for_another_gateway_is_not_forwarded() {
     }
 }
 
+/// MQTT 5: 3.8.3-3.
 #[test]
 fn no_local_option_suppresses_echo() {
     let own_envelope = envelope(GATEWAY);
@@ -184,6 +186,7 @@ fn no_local_option_suppresses_echo() {
     }
 }
 
+/// MQTT 3.1.1: 2.3.1-4, 3.3.2-3, 4.3.2-1.
 #[test]
 fn downlink_holds_window_slot_until_puback() {
     let mut node = TestSession::new(NODE_CONNECT);
@@ -233,6 +236,7 @@ fn undeliverable_downlink_completes_immediately() {
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(8)]));
 }
 
+/// MQTT 3.1.1: 3.3.1-1.
 #[test]
 fn unacknowledged_downlink_is_resent_twice_then_disconnects() {
     let mut node = TestSession::new(NODE_CONNECT);
@@ -255,6 +259,7 @@ fn unacknowledged_downlink_is_resent_twice_then_disconnects() {
     assert_eq!(close_reason, Err(CloseReason::ByServer(DisconnectReasonCode::UnspecifiedError)));
 }
 
+/// MQTT 3.1.1: 3.1.2-24. MQTT 5: 3.1.2-22.
 #[test]
 fn idle_session_closes_after_150_percent_of_keep_alive() {
     let mut node = TestSession::new(NODE_CONNECT);
@@ -371,4 +376,19 @@ fn echo_over_node_packet_limit_is_dropped() {
     node.out.clear();
     node.process(&publish(&topic, &[7; 520], None, false)).unwrap();
     assert!(node.out.is_empty());
+}
+
+/// MQTT 5: 3.3.4-9, 3.3.4-10, 3.10.4-3, 4.4.0-1, 4.9.0-1, 4.9.0-2, 4.9.0-3.
+#[test]
+fn v5_downlink_respects_receive_maximum_and_is_not_resent() {
+    let connect = packet(0x10, b"\0\x04MQTT\x05\x02\0\x1e\x03\x21\0\x01\0\x09!a1b2c3d4");
+    let mut phone = TestSession::new(&connect);
+    phone.process(&subscribe(2, "#", 1, true)).unwrap();
+    phone.send_downlink(70, "PKI");
+    assert!(!phone.session.can_send());
+    phone.out.clear();
+    phone.session.on_timeout(&mut phone.out, phone.session.deadline()).unwrap();
+    phone.process(&packet(0xa2, b"\0\x03\0\0\x01#")).unwrap();
+    assert!(matches!(&phone.take_v5_packets()[..], [v5::Packet::Unsuback(_)]));
+    assert_eq!(phone.process(&[0x40, 2, 0, 1]), Ok(vec![SessionEvent::DownlinkAcked(70)]));
 }

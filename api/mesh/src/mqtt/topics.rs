@@ -197,6 +197,18 @@ impl TopicFilters {
     }
 }
 
+/// Returns `true` if a published topic contains `+` or `#` anywhere but in a channel's name.
+///
+/// MQTT forbids these characters in topics. However, stock firmware copies a channel name such as
+/// `#hiking` into its topics, and a gateway with such a channel must stay connected.
+pub(super) fn has_wildcard_outside_channel(topic: &str) -> bool {
+    let around_channel = [ENVELOPE_INFIX, "/2/json/"].iter().find_map(|infix| {
+        let (root, rest) = topic.split_once(infix)?;
+        Some([root, rest.rsplit_once('/')?.1])
+    });
+    around_channel.unwrap_or([topic, ""]).iter().any(|part| part.contains(['+', '#']))
+}
+
 /// Returns `true` if `+` and `#` appear only as whole levels, and `#` only as the last level.
 fn is_valid_filter(filter: &str) -> bool {
     let mut levels = filter.split('/').peekable();
@@ -263,6 +275,7 @@ mod tests {
         }
     }
 
+    /// MQTT 3.1.1 and 5: 4.7.2-1, 4.7.3-4.
     #[test]
     fn filter_matching_follows_mqtt_spec() {
         for (filter, topic, expected) in [
