@@ -16,7 +16,8 @@ pub struct WebSocketConfig {
     /// Maximum time that a client may go without reading pending data. A client that keeps reading
     /// never times out, however slow it is.
     pub write_timeout: Duration,
-    /// Maximum time to wait for the client's reply to a Close frame.
+    /// Maximum time to wait for the client's reply to a Close frame. A client that is still
+    /// reading earlier messages then gets 10 s more.
     pub close_timeout: Duration,
 }
 

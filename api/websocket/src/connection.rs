@@ -8,6 +8,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use ::metrics::counter;
@@ -31,6 +32,17 @@ const MAX_MISSED_PINGS: u8 = 2;
 /// At 12 kbit/s, reading a 64 KiB socket buffer takes 44 s. This limit allows enough time, because
 /// 4 Ping intervals last at least 100 s.
 const MAX_MISSED_PINGS_WITH_BACKLOG: u8 = 4;
+/// Maximum size of one write, which is the size of one TLS record. TLS would otherwise accept 64
+/// KiB from a blocked connection, and a Pong would have to wait behind them.
+const MAX_WRITE_BYTES: usize = 16 * 1024;
+/// Input after which the peer gets an unsolicited Pong, because its own Ping may be waiting behind
+/// a long upload. 4 KiB takes 2.7 s at 12 kbit/s.
+const UPLOAD_PONG_BYTES: usize = 4 * 1024;
+/// Minimum interval between such Pongs, so that a fast upload causes few of them.
+const UPLOAD_PONG_INTERVAL: Duration = Duration::from_secs(1);
+/// Additional time for the closing handshake with a slow peer that is still reading. At 64 kbit/s,
+/// the data in the socket and in the TLS buffer takes about 5 s.
+const SLOW_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 enum State {
     Open(Box<dyn Protocol>),
@@ -57,6 +69,25 @@ enum DrainState {
     Notified,
 }
 
+/// State of the stream's write side.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteState {
+    Flushed,
+    /// The stream may hold written data that it has not passed to the socket, as TLS does.
+    Unflushed,
+    /// A write has failed. Data that the peer already sent is still read.
+    Failed,
+}
+
+/// Whether the closing handshake gets [`SLOW_CLOSE_TIMEOUT`] in addition to the normal timeout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CloseExtension {
+    Unavailable,
+    /// The peer has read data since the Close frame was queued.
+    Available,
+    Used,
+}
+
 /// The server side of a WebSocket connection. This future completes when the connection ends.
 pub struct WebSocketConnection<S, H> {
     stream: S,
@@ -73,8 +104,12 @@ pub struct WebSocketConnection<S, H> {
     host: H,
     /// Time since which writes have been blocked with no sign that the peer is reading.
     stalled_since: Option<Instant>,
-    /// Whether a write has failed. Data that the peer already sent is still read.
-    write_failed: bool,
+    write_state: WriteState,
+    close_extension: CloseExtension,
+    /// Bytes read since the last Pong that was sent because of an upload.
+    upload_bytes: usize,
+    /// Earliest time for the next such Pong.
+    next_upload_pong_at: Instant,
     /// The time at which the application protocol's bandwidth limit allows reading or writing
     /// again.
     throttled_until: Option<Instant>,
@@ -111,7 +146,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             partial_message_since: None,
             host,
             stalled_since: None,
-            write_failed: false,
+            write_state: WriteState::Flushed,
+            close_extension: CloseExtension::Unavailable,
+            upload_bytes: 0,
+            next_upload_pong_at: Instant::now() + UPLOAD_PONG_INTERVAL,
             throttled_until: None,
             next_ping_at,
             peer_active: true,
@@ -170,7 +208,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     /// Updates the connection's memory reservation to the number of buffered bytes. If there is not
     /// enough memory, starts closing the connection and returns `true`.
     fn update_memory_usage(&mut self) -> bool {
-        let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending().len();
+        let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending_bytes();
         let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
         if is_rejected {
             self.out.close(CloseCode::TryAgainLater);
@@ -213,11 +251,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         Instant::now() + self.config.close_timeout
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
-        if self.write_failed {
-            self.out.discard();
+    /// Gives a slow peer that is still reading a last chance to get the close code. The unwritten
+    /// messages are dropped. Returns `false` if the connection should end now.
+    fn extend_close(&mut self, now: Instant) -> bool {
+        if self.close_extension != CloseExtension::Available || self.out.is_empty() {
+            return false;
         }
-        if self.out.is_empty() {
+        self.close_extension = CloseExtension::Used;
+        self.out.skip_to_close();
+        if let State::Closing { deadline, .. } | State::Closed { deadline } = &mut self.state {
+            *deadline = now + SLOW_CLOSE_TIMEOUT;
+        }
+        true
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
+        if self.write_state == WriteState::Failed {
+            self.out.discard();
             return Ok(Poll::Ready(WriteOutcome::Idle));
         }
         match self.poll_flush(cx) {
@@ -225,7 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 // Keep reading after a write error, so that the client's last messages are not
                 // lost. Mobile clients often send acknowledgments and then disconnect while the
                 // server is still sending.
-                self.write_failed = true;
+                self.write_state = WriteState::Failed;
                 self.stalled_since = Some(Instant::now());
                 Ok(Poll::Ready(WriteOutcome::Progress))
             }
@@ -236,6 +286,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     /// Writes as much pending output as the socket and the throttle allow.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
         loop {
+            // Flush after each write, so that TLS never holds more than one write.
+            if self.write_state == WriteState::Unflushed {
+                let flush = Pin::new(&mut self.stream).poll_flush(cx)?;
+                if self.track_stall(flush).is_pending() {
+                    return Ok(Poll::Pending);
+                }
+                self.write_state = WriteState::Flushed;
+            }
+            if self.out.is_empty() {
+                return Ok(Poll::Ready(WriteOutcome::Idle));
+            }
             let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
                 // Treat the peer as active while the bandwidth limit delays the output. The delayed
                 // output may include a Ping, and the peer cannot answer a Ping that has not been
@@ -243,44 +304,73 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 self.peer_active = true;
                 return Ok(Poll::Pending);
             };
-            let pending = self.out.pending();
-            let chunk = &pending[..pending.len().min(max_bytes)];
-            match Pin::new(&mut self.stream).poll_write(cx, chunk) {
-                Poll::Ready(Ok(0)) => return Err(std::io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(bytes)) => {
-                    if let State::Open(protocol) = &mut self.state {
-                        protocol.on_bytes_written(bytes);
-                    }
-                    // If a blocked write now succeeds, the peer has read data, so treat the peer as
-                    // active. Waiting for a Pong is not enough, because the Ping may be queued
-                    // behind data that takes minutes to send.
-                    self.peer_active |= self.stalled_since.take().is_some();
-                    if self.out.advance(bytes) {
-                        break;
-                    }
-                }
-                Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => {
-                    self.stalled_since.get_or_insert_with(Instant::now);
-                    self.out.on_write_blocked();
-                    return Ok(Poll::Pending);
+            let chunk = self.out.next_chunk();
+            let chunk = &chunk[..chunk.len().min(max_bytes).min(MAX_WRITE_BYTES)];
+            let write = Pin::new(&mut self.stream).poll_write(cx, chunk)?;
+            let Poll::Ready(bytes) = self.track_stall(write) else { return Ok(Poll::Pending) };
+            if bytes == 0 {
+                return Err(std::io::ErrorKind::WriteZero.into());
+            }
+            self.write_state = WriteState::Unflushed;
+            let is_empty = self.out.advance(bytes);
+            if let State::Open(protocol) = &mut self.state {
+                protocol.on_bytes_written(bytes);
+                if is_empty {
+                    protocol.on_flushed();
                 }
             }
+            if is_empty {
+                return Ok(Poll::Ready(WriteOutcome::Progress));
+            }
         }
-        // Flush the stream, because TLS buffers the written data. A flush that blocks can be
-        // ignored here, because the next write then blocks too.
-        if let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(cx) {
-            return Err(error);
+    }
+
+    /// Records whether a write or a flush has blocked, and returns its result.
+    fn track_stall<T>(&mut self, poll: Poll<T>) -> Poll<T> {
+        if poll.is_pending() {
+            self.stalled_since.get_or_insert_with(Instant::now);
+            self.out.on_write_blocked();
+        } else if self.stalled_since.take().is_some() {
+            // If a blocked write now succeeds, the peer has read data, so treat the peer as active.
+            // Waiting for a Pong is not enough, because the Ping may be queued behind data that
+            // takes minutes to send.
+            self.peer_active = true;
+            self.on_peer_reading();
         }
-        if let State::Open(protocol) = &mut self.state {
-            protocol.on_flushed();
+        poll
+    }
+
+    /// Postpones the timeouts for a peer that has read more of the output.
+    fn on_peer_reading(&mut self) {
+        if let Some(since) = &mut self.stalled_since {
+            *since = Instant::now();
         }
-        Ok(Poll::Ready(WriteOutcome::Progress))
+        if !matches!(self.state, State::Open(_))
+            && self.close_extension == CloseExtension::Unavailable
+        {
+            self.close_extension = CloseExtension::Available;
+        }
+    }
+
+    /// Sends unsolicited Pongs during an upload. Clients such as `dart:io` queue their Ping behind
+    /// the upload, and disconnect unless some Pong arrives in time.
+    fn pong_during_upload(&mut self, bytes: usize) {
+        self.upload_bytes = self.upload_bytes.saturating_add(bytes);
+        if self.upload_bytes < UPLOAD_PONG_BYTES {
+            return;
+        }
+        let now = Instant::now();
+        if now >= self.next_upload_pong_at {
+            (self.upload_bytes, self.next_upload_pong_at) = (0, now + UPLOAD_PONG_INTERVAL);
+            self.out.push_pong(&[]);
+        }
     }
 
     fn poll_input(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<ReadOutcome>> {
         let can_read = match &self.state {
-            State::Open(protocol) => protocol.is_ready_for_input() && self.out.has_capacity(),
+            State::Open(protocol) => {
+                protocol.is_ready_for_input() && self.out.has_capacity_for_replies()
+            }
             State::Closing { .. } => true,
             State::Closed { .. } => false,
         };
@@ -311,6 +401,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                     self.peer_active = true;
                     if let State::Open(protocol) = &mut self.state {
                         protocol.on_bytes_read(read_buf.filled().len());
+                        self.pong_during_upload(read_buf.filled().len());
                     }
                     self.decode(read_buf.filled_mut(), cx);
                     Ok(Poll::Ready(ReadOutcome::Data))
@@ -353,7 +444,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 *partial_message_since = None;
                 metrics::record_text_received();
                 let flow = protocol.on_text(text, out, cx);
-                if out.requested_close().is_some() || !out.has_capacity() {
+                if out.requested_close().is_some() || !out.has_capacity_for_replies() {
                     Flow::Pause
                 } else {
                     flow
@@ -361,14 +452,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             }
             (DecodeEvent::Ping(payload), State::Open(_)) => {
                 out.push_pong(payload);
-                if out.has_capacity() { Flow::Continue } else { Flow::Pause }
+                if out.has_capacity_for_replies() { Flow::Continue } else { Flow::Pause }
             }
-            (DecodeEvent::Pong(payload), State::Open(protocol)) => {
+            (DecodeEvent::Pong([]), _) => {
+                peer_made_progress |= out.on_empty_pong();
+                Flow::Continue
+            }
+            (DecodeEvent::Pong(payload), state) => {
                 if let Ok(nonce) = payload.try_into().map(u64::from_be_bytes)
                     && out.on_pong(nonce)
                 {
                     peer_made_progress = true;
-                    protocol.on_pong(nonce);
+                    if let State::Open(protocol) = state {
+                        protocol.on_pong(nonce);
+                    }
                 }
                 Flow::Continue
             }
@@ -376,7 +473,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 *partial_message_since = None;
                 metrics::record_binary_received();
                 let flow = protocol.on_binary(bytes, out, cx);
-                if out.requested_close().is_some() || !out.has_capacity() {
+                if out.requested_close().is_some() || !out.has_capacity_for_replies() {
                     Flow::Pause
                 } else {
                     flow
@@ -390,8 +487,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             true => *partial_message_since = None,
             false => drop(partial_message_since.get_or_insert_with(Instant::now)),
         }
-        if let Some(since) = self.stalled_since.as_mut().filter(|_| peer_made_progress) {
-            *since = Instant::now();
+        if peer_made_progress {
+            self.on_peer_reading();
         }
         match result {
             Err(error) => self.on_protocol_error(error),
@@ -427,8 +524,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     /// Returns the time by which the current incomplete message must finish.
     fn partial_message_deadline(&self) -> Option<Instant> {
-        let size_allowance =
-            std::time::Duration::from_secs((self.decoder.buffered_bytes() / 1024) as u64);
+        let size_allowance = Duration::from_secs((self.decoder.buffered_bytes() / 1024) as u64);
         self.partial_message_since.map(|since| since + self.config.message_timeout + size_allowance)
     }
 
@@ -470,7 +566,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             return Poll::Ready(TimerOutcome::Continue);
         }
         if !matches!(self.state, State::Open(_)) {
-            return Poll::Ready(TimerOutcome::Disconnect);
+            let is_extended = self.extend_close(now);
+            let outcome =
+                if is_extended { TimerOutcome::Continue } else { TimerOutcome::Disconnect };
+            return Poll::Ready(outcome);
         }
         let outcome = self.on_timeout(now);
         // Set the timer to the next deadline. No expired deadline remains, because `on_timeout` has
@@ -514,7 +613,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 }
 
 /// Minimum timer delay, equal to the 1 ms resolution of Tokio's timer.
-const MIN_TIMER_DELAY: std::time::Duration = std::time::Duration::from_millis(1);
+const MIN_TIMER_DELAY: Duration = Duration::from_millis(1);
 
 /// Runs the connection until it ends. Implemented by hand, because an `async` function would store
 /// the connection twice.
@@ -560,10 +659,7 @@ mod tests {
     //! Tests of slow connections in simulated time. Only clients that stop reading may be
     //! disconnected.
 
-    use std::{
-        sync::atomic::{AtomicBool, AtomicUsize, Ordering},
-        time::Duration,
-    };
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
@@ -594,7 +690,7 @@ mod tests {
         }
     }
 
-    /// A test protocol that sends one maximum-size frame when its flag is set.
+    /// A test protocol that sends two maximum-size messages when its flag is set.
     struct TriggeredSender(Arc<AtomicBool>);
 
     impl Protocol for TriggeredSender {
@@ -604,6 +700,7 @@ mod tests {
 
         fn poll(&mut self, out: &mut SendBuffer, _: &mut Context<'_>) {
             if self.0.swap(false, Ordering::Relaxed) {
+                out.push_text(&vec![b'x'; FRAME_SIZES[1]]);
                 out.push_text(&vec![b'x'; FRAME_SIZES[1]]);
             }
         }
@@ -672,6 +769,7 @@ mod tests {
                     DecodeEvent::Ping(nonce) => {
                         write_masked_frame(&mut pongs, Opcode::Pong, nonce, [1, 2, 3, 4]);
                     }
+                    DecodeEvent::Pong([]) => {}
                     other => panic!(
                         "received unexpected WebSocket event {other:?} after {received} text \
                          frames"
@@ -749,7 +847,7 @@ mod tests {
         }
     }
 
-    /// Reads are paused while a large frame is being written to a slow connection.
+    /// Reads are paused while the send buffer is full.
     #[tokio::test(start_paused = true)]
     async fn message_timeout_is_suspended_while_reads_are_paused() {
         let trigger = Arc::new(AtomicBool::new(false));
@@ -764,10 +862,10 @@ mod tests {
             client.write_all(&frame[100..200]).await.unwrap();
             tokio::time::sleep(Duration::from_secs(1)).await;
             client.write_all(&frame[200..]).await.unwrap();
-            read_slowly(client, 1, BYTES_PER_SECOND).await
+            read_slowly(client, 2, BYTES_PER_SECOND).await
         };
         tokio::select! {
-            received = client_task => assert_eq!(received, 1),
+            received = client_task => assert_eq!(received, 2),
             () = connection => panic!("the server should keep the connection open"),
         }
     }

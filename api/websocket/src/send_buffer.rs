@@ -1,22 +1,40 @@
 //! A buffer of encoded outgoing frames, which are written to the socket in batches.
+//!
+//! On a slow link, a long message takes minutes, and many clients disconnect if they get no Pong
+//! for a few seconds. The buffer keeps such connections alive in three ways:
+//!
+//! - It splits long messages into fragments, and a Pong overtakes all frames that still wait.
+//! - It inserts unsolicited Pongs (RFC 6455 section 5.5.3) at short distances. They arrive on time
+//!   even if a proxy or the network holds far more data than the socket does.
+//! - It inserts Pings between fragments, so that the server sees that the peer is still reading.
+//!
+//! Pings and unsolicited Pongs between fragments must be empty. If a control frame has a payload,
+//! `dart:io` treats all earlier fragments as part of that payload, and the message is corrupted.
 
 use metrics::gauge;
 
 use crate::{
     buffer_pool,
-    codec::{CloseCode, Opcode, write_close, write_frame},
+    codec::{CloseCode, Fin, FrameHeader, Opcode, write_close, write_frame},
     metrics::QUEUED_BYTES,
 };
 
-/// Size of the send buffer at which the connection stops queuing frames and stops reading from the
-/// client. At this size, one socket write carries one large message (82 KiB) or hundreds of small
-/// messages.
+/// Size of the send buffer at which the connection stops queuing messages. One batch of this size
+/// carries one large message (82 KiB) or hundreds of small messages.
 const HIGH_WATER_BYTES: usize = 64 * 1024;
 
 /// A Ping is inserted each time this many message bytes have been queued. Each Pong then shows that
 /// the peer is still reading and has received the messages before that Ping. On a slow 12 kbit/s
 /// connection, 16 KiB takes 11 s.
 const PING_INTERVAL_BYTES: usize = 16 * 1024;
+
+/// Maximum payload of one frame, and the distance between unsolicited Pongs. 8 KiB takes 1 s at 64
+/// kbit/s and 5.5 s at 12 kbit/s. The additional frames add 0.1% to a message.
+const FRAGMENT_BYTES: usize = 8 * 1024;
+
+/// Size of the waiting Pongs at which the connection stops reading from the client. Only a client
+/// that floods the server with Pings reaches this limit.
+const MAX_PONG_BYTES: usize = 1024;
 
 /// Encoded frames that wait to be written to the socket, and any pending close request.
 #[derive(Debug, Default)]
@@ -30,9 +48,20 @@ pub struct SendBuffer {
     /// Message bytes that the peer may not have read yet. This is reset to zero when the peer
     /// answers the most recent Ping.
     unacked_bytes: usize,
+    /// The part of `unacked_bytes` that was queued after the last unsolicited Pong.
+    bytes_since_pong: usize,
+    /// Number of Pings between fragments that the peer has not answered. A peer can send an empty
+    /// Pong without reading anything, so only this many of them count as progress.
+    unanswered_empty_pings: u8,
     bytes: Vec<u8>,
     /// Number of bytes in `bytes` that have been written to the socket.
     written: usize,
+    /// The first frame boundary in `bytes` at or after `written`.
+    frame_end: usize,
+    /// Encoded Pongs that are written at `frame_end`, before the rest of `bytes`.
+    pongs: Vec<u8>,
+    /// Size of the longest message that was queued since the buffer was last empty.
+    longest_message_bytes: usize,
     close: Option<CloseCode>,
     /// Number of bytes that this buffer has currently added to the `QUEUED_BYTES` metric.
     reported_bytes: usize,
@@ -54,12 +83,12 @@ impl SendBuffer {
         &mut self.bytes
     }
 
-    /// Queues a text frame. `text` must be valid UTF-8.
+    /// Queues a text message. `text` must be valid UTF-8.
     pub fn push_text(&mut self, text: &[u8]) {
         self.push_message(Opcode::Text, text);
     }
 
-    /// Queues a binary frame.
+    /// Queues a binary message.
     pub fn push_binary(&mut self, bytes: &[u8]) {
         self.push_message(Opcode::Binary, bytes);
     }
@@ -68,9 +97,31 @@ impl SendBuffer {
         if self.is_ping_due() {
             self.push_ping();
         }
-        write_frame(self.buffer(), opcode, payload);
+        let start = self.bytes.len();
+        // Allow for the frame headers, so that the buffer does not double in size because of them.
+        self.buffer().reserve(payload.len() + payload.len() / 512);
+        let (mut opcode, mut rest) = (opcode, payload);
+        while rest.len() > FRAGMENT_BYTES {
+            self.push_fragment(opcode, Fin::More, &rest[..FRAGMENT_BYTES]);
+            write_frame(self.buffer(), Opcode::Ping, &[]);
+            self.unanswered_empty_pings = self.unanswered_empty_pings.saturating_add(1);
+            (opcode, rest) = (Opcode::Continuation, &rest[FRAGMENT_BYTES..]);
+        }
+        self.push_fragment(opcode, Fin::Final, rest);
+        self.longest_message_bytes = self.longest_message_bytes.max(self.bytes.len() - start);
         self.bytes_since_ping += payload.len();
         self.unacked_bytes += payload.len();
+    }
+
+    fn push_fragment(&mut self, opcode: Opcode, fin: Fin, payload: &[u8]) {
+        if self.bytes_since_pong >= FRAGMENT_BYTES {
+            self.bytes_since_pong = 0;
+            write_frame(self.buffer(), Opcode::Pong, &[]);
+        }
+        self.bytes_since_pong += payload.len();
+        let payload_bytes = payload.len() as u64;
+        FrameHeader { fin, opcode, mask: None, payload_bytes }.write(self.buffer());
+        self.bytes.extend_from_slice(payload);
     }
 
     /// Returns `true` if a Ping will be inserted before the next message.
@@ -78,7 +129,8 @@ impl SendBuffer {
         self.bytes_since_ping >= PING_INTERVAL_BYTES
     }
 
-    /// Queues a Ping and returns its nonce.
+    /// Queues a Ping and returns its nonce. The Ping never overtakes a message, so its Pong confirms
+    /// all messages that were queued before it.
     pub fn push_ping(&mut self) -> u64 {
         self.last_ping_nonce = self.last_ping_nonce.wrapping_add(1);
         self.bytes_since_ping = 0;
@@ -96,9 +148,18 @@ impl SendBuffer {
         if is_progress {
             self.last_pong_nonce = nonce;
             if nonce == self.last_ping_nonce {
-                self.unacked_bytes = 0;
+                (self.unacked_bytes, self.bytes_since_pong) = (0, 0);
+                self.unanswered_empty_pings = 0;
             }
         }
+        is_progress
+    }
+
+    /// Records a Pong without a payload. Returns `true` if it can be the reply to a Ping between
+    /// fragments, which shows that the peer has read more data.
+    pub(super) fn on_empty_pong(&mut self) -> bool {
+        let is_progress = self.unanswered_empty_pings > 0;
+        self.unanswered_empty_pings -= u8::from(is_progress);
         is_progress
     }
 
@@ -109,9 +170,13 @@ impl SendBuffer {
         self.unacked_bytes >= PING_INTERVAL_BYTES
     }
 
-    /// Queues a Pong frame.
+    /// Queues a Pong frame. It overtakes the waiting frames, unless they are short.
     pub fn push_pong(&mut self, payload: &[u8]) {
-        write_frame(self.buffer(), Opcode::Pong, payload);
+        if self.pongs.is_empty() && self.pending_bytes() < FRAGMENT_BYTES {
+            write_frame(self.buffer(), Opcode::Pong, payload);
+        } else {
+            write_frame(&mut self.pongs, Opcode::Pong, payload);
+        }
     }
 
     /// Requests that the connection close after the frames queued so far. Only the first close code
@@ -127,7 +192,7 @@ impl SendBuffer {
 
     /// Returns `true` if this buffer holds no bytes that still have to be written to the socket.
     pub fn is_empty(&self) -> bool {
-        self.pending().is_empty()
+        self.pending_bytes() == 0
     }
 
     /// Queues the Close frame. Pass `None` to echo a Close frame that had no code.
@@ -138,43 +203,104 @@ impl SendBuffer {
         }
     }
 
+    /// Discards the frames between the one that is being written and the Close frame, which must be
+    /// the last frame in the buffer.
+    pub(super) fn skip_to_close(&mut self) {
+        let mut close_start = self.frame_end;
+        while close_start < self.bytes.len() && self.end_of_frame(close_start) < self.bytes.len() {
+            close_start = self.end_of_frame(close_start);
+        }
+        if close_start > self.frame_end {
+            // A Pong with a payload makes `dart:io` discard the fragments of the unfinished
+            // message. It would otherwise read the close code from the first of them.
+            let mut pong = Vec::new();
+            write_frame(&mut pong, Opcode::Pong, &[0]);
+            self.bytes.splice(self.frame_end..close_start, pong);
+        }
+    }
+
+    /// Returns the end of the frame that starts at the offset `start` in `bytes`.
+    fn end_of_frame(&self, start: usize) -> usize {
+        let header = FrameHeader::parse(&self.bytes[start..]).ok().flatten();
+        let (header, header_bytes) = header.expect("the buffer holds only complete frames");
+        start + header_bytes + header.payload_bytes as usize
+    }
+
     /// Returns `true` if the buffer is below its high-water mark, so more frames may be queued.
     pub fn has_capacity(&self) -> bool {
-        self.pending().len() < HIGH_WATER_BYTES
+        self.pending_bytes() < HIGH_WATER_BYTES
     }
 
-    /// Returns the bytes that have not been written to the socket yet.
-    pub(super) fn pending(&self) -> &[u8] {
-        &self.bytes[self.written..]
+    /// Returns `true` if replies to the peer's frames may be queued. One long message does not
+    /// count toward the limit, so that the peer's frames are still handled while it is written.
+    pub fn has_capacity_for_replies(&self) -> bool {
+        self.pending_bytes() < HIGH_WATER_BYTES + self.longest_message_bytes
+            && self.pongs.len() < MAX_PONG_BYTES
     }
 
-    /// Marks `bytes` bytes as written. Returns `true` if the buffer is now empty.
+    /// Returns the number of bytes that have not been written to the socket yet.
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.bytes.len() - self.written + self.pongs.len()
+    }
+
+    fn is_writing_pongs(&self) -> bool {
+        !self.pongs.is_empty() && self.written == self.frame_end
+    }
+
+    /// Returns the bytes to write next.
+    pub(super) fn next_chunk(&self) -> &[u8] {
+        if self.is_writing_pongs() {
+            &self.pongs
+        } else if self.pongs.is_empty() {
+            &self.bytes[self.written..]
+        } else {
+            &self.bytes[self.written..self.frame_end]
+        }
+    }
+
+    /// Marks the first `bytes` bytes of [`Self::next_chunk`] as written. Returns `true` if the
+    /// buffer is now empty.
     pub(super) fn advance(&mut self, bytes: usize) -> bool {
-        self.written += bytes;
         assert!(
-            self.written <= self.bytes.len(),
+            bytes <= self.next_chunk().len(),
             "the socket cannot write more bytes than were pending"
         );
+        if self.is_writing_pongs() {
+            self.pongs.drain(..bytes);
+        } else {
+            self.written += bytes;
+        }
+        if self.is_empty() {
+            self.discard();
+            return true;
+        }
+        while self.frame_end < self.written {
+            self.frame_end = self.end_of_frame(self.frame_end);
+        }
+        // Replies can keep the buffer from ever becoming empty. Remove the written part once it is
+        // the larger one, which copies each byte at most once on average.
+        if self.written >= HIGH_WATER_BYTES.max(self.pending_bytes()) {
+            self.bytes.drain(..self.written);
+            self.frame_end -= std::mem::take(&mut self.written);
+        }
         if self.reported_bytes > 0 {
-            self.report_queued_bytes(self.pending().len());
+            self.report_queued_bytes(self.pending_bytes());
         }
-        if self.written < self.bytes.len() {
-            return false;
-        }
-        self.written = 0;
-        buffer_pool::return_write_buffer(std::mem::take(&mut self.bytes));
-        true
+        false
     }
 
-    /// Discards all buffered bytes that have not been written to the socket yet.
+    /// Discards all buffered bytes and releases their memory.
     pub(super) fn discard(&mut self) {
-        self.advance(self.pending().len());
+        (self.written, self.frame_end, self.longest_message_bytes) = (0, 0, 0);
+        self.pongs = Vec::new();
+        buffer_pool::return_write_buffer(std::mem::take(&mut self.bytes));
+        self.report_queued_bytes(0);
     }
 
     /// Called when a write to the socket blocks. Adds the unwritten bytes of this buffer to the
     /// `QUEUED_BYTES` metric.
     pub(super) fn on_write_blocked(&mut self) {
-        self.report_queued_bytes(self.pending().len());
+        self.report_queued_bytes(self.pending_bytes());
     }
 
     fn report_queued_bytes(&mut self, bytes: usize) {

@@ -123,6 +123,7 @@ async fn pong_to_any_later_ping_acknowledges() {
     }
     let nonce = loop {
         match bob.next().await {
+            WsEvent::Ping(payload) | WsEvent::Pong(payload) if payload.is_empty() => {}
             WsEvent::Ping(nonce) => break nonce,
             WsEvent::Json(frame) => assert_eq!(frame["type"], "audio_stream"),
             other => panic!("{other:?}"),

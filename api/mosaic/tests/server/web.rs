@@ -41,8 +41,8 @@ impl WebSocketClient {
         let mut bytes: Bytes = loop {
             match with_timeout(self.0.next()).await.unwrap().unwrap() {
                 tungstenite::Message::Binary(bytes) => break bytes,
-                // Ignore keepalive pings.
-                tungstenite::Message::Ping(_) => {}
+                // Ignore heartbeats.
+                tungstenite::Message::Ping(_) | tungstenite::Message::Pong(_) => {}
                 other => panic!("{other:?}"),
             }
         };
