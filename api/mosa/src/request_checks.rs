@@ -41,8 +41,8 @@ problems!(pub(crate) BodyProblems:
 #[derive(utoipa::IntoParams)]
 #[into_params(names("X-MOSA-Timestamp"), parameter_in = Header)]
 pub(crate) struct Timestamp(
-    /// The current Unix time in seconds. If the gateway rejects it, the problem has the gateway's
-    /// time in `server_time`.
+    /// The current Unix time in seconds. A fraction is allowed. If the gateway rejects the time,
+    /// the problem has the gateway's time in `server_time`.
     #[expect(dead_code, reason = "the type only describes the header")]
     u64,
 );

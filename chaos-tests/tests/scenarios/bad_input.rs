@@ -132,7 +132,7 @@ async fn check_invalid_bodies(node: SocketAddr, key: &str) -> Result<()> {
         (deep, "bad_json"),
         ("{\"recipient_id\":\"\\ud800\"}".to_owned(), "validation_failed"),
         bad(json!({})),
-        bad(json!({"recipient_id": 7, "message_id": "m", "content": "AA=="})),
+        bad(json!({"recipient_id": true, "message_id": "m", "content": "AA=="})),
         bad(json!({"recipient_id": "r", "message_id": "m"})),
         bad(json!({"recipient_id": "r", "message_id": "m", "content": "not base64!"})),
         bad(json!({"recipient_id": "r", "message_id": "m", "content": "A"})),
@@ -154,7 +154,7 @@ async fn check_invalid_bodies(node: SocketAddr, key: &str) -> Result<()> {
     let register = json!({"device_id": long, "public_key": "zz"}).to_string();
     let response = send_raw(node, &post_request("/api/v1/auth/register", "", &register)).await?;
     response.assert_problem(400, "validation_failed")?;
-    let acknowledge = json!({"message_ids": [7]}).to_string();
+    let acknowledge = json!({"message_ids": [true]}).to_string();
     let response =
         send_raw(node, &post_request("/api/v1/messages/acknowledge", key, &acknowledge)).await?;
     response.assert_problem(400, "validation_failed")

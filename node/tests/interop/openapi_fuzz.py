@@ -93,6 +93,21 @@ class Credentials:
         case.headers["Authorization"] = f"Bearer {key}"
 
 
+def without_loose_types(value, name=None):
+    """Replaces values that violate the schema, but that MOSA converts, with an invalid one."""
+    if isinstance(value, dict):
+        return {key: without_loose_types(item, key) for key, item in value.items()}
+    if isinstance(value, list):
+        return [without_loose_types(item, name) for item in value]
+    if name in ("chunk_index", "total_chunks", "ttl_seconds", "seq"):
+        converted = (str,)
+    elif name in ("is_last", "receipt"):
+        converted = (str, int, float)
+    else:
+        converted = () if name in (None, "priority") else (int, float)
+    return {} if type(value) in converted else value
+
+
 @schemathesis.hook
 def before_call(context, case, kwargs):
     """Points valid generated requests at resources that exist."""
@@ -107,6 +122,8 @@ def before_call(context, case, kwargs):
     if str(case.query.get("wait", "")).isdigit():
         case.query["wait"] = 0
     if not case.meta.generation.mode.is_positive:
+        if isinstance(case.body, dict) and not case.path.startswith(MESH):
+            case.body = without_loose_types(case.body)
         return
     message = "to cancel" if case.method == "DELETE" else "pending"
     known = {"userId": DEVICE, "file_id": FILE, "message_id": message}

@@ -105,7 +105,7 @@ pub(crate) fn parse_proof(object: &JsonObject<'_>) -> Result<OwnershipProof, Fie
 
 /// Returns the required `public_key` field as the client sent it, if it is a valid key.
 pub(crate) fn public_key_text(object: &JsonObject<'_>) -> Result<String, FieldErrors> {
-    let text = object.required_string("public_key")?;
+    let text = object.encoded("public_key")?;
     parse_public_key(&text)?;
     Ok(text.into())
 }
@@ -117,7 +117,10 @@ pub(super) fn parse_public_key(text: &str) -> Result<PublicKey, FieldErrors> {
 
 fn parse_signature(object: &JsonObject<'_>) -> Result<Option<Vec<u8>>, FieldError> {
     let name = "signature";
-    let Some(text) = object.string(name)? else { return Ok(None) };
+    if !object.has(name) {
+        return Ok(None);
+    }
+    let text = object.encoded(name)?;
     let invalid = || field_error(name, "invalid", "must be a signature in Base64 or hex");
     public_key::decode_hex_or_base64(&text).map(Some).ok_or_else(invalid)
 }

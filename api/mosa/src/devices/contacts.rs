@@ -241,7 +241,7 @@ fn device_named_policy() -> DeviceId {
 /// does not record whom that device sends messages to.
 fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, FieldError> {
     let (name, expected) = ("written_to", "must be a list of device ids");
-    let ids = object.optional::<Vec<String>>(name, expected)?.unwrap_or_default();
+    let ids = object.strings(name, expected)?;
     if ids.len() > MAX_WRITTEN_TO {
         let detail = format!(
             "must contain at most {MAX_WRITTEN_TO} ids: approve the others individually with \

@@ -33,6 +33,7 @@ use crate::{
         fields::{
             self, FieldErrors, JsonObject, field_error, missing_field, parse_priority, validated,
         },
+        loose::whole_number,
         message::{MessageRequest, parse_acknowledgement, send_receipt, write_message},
     },
 };
@@ -385,8 +386,8 @@ fn parse_receive_query(query: &str) -> Result<(FetchOptions, Option<Cursor>), Pr
 }
 
 fn parse_in_range(name: &'static str, text: &str, min: u64, max: u64) -> Result<u64, FieldError> {
-    match text.parse() {
-        Ok(number) if (min..=max).contains(&number) => Ok(number),
+    match whole_number(text) {
+        Some(number) if (min..=max).contains(&number) => Ok(number),
         _ => Err(field_error(
             name,
             "out_of_range",

@@ -11,7 +11,13 @@ use serde_json::value::RawValue;
 
 use heliograph_server::{FieldError, Problem, exact_integer};
 
-use crate::{codes, wire::base64};
+use crate::{
+    codes,
+    wire::{
+        base64,
+        loose::{self, CowStr},
+    },
+};
 
 /// Last segment of the URL path `contacts/policy`. That route sets which senders a device accepts
 /// by default. In all other `contacts/…` paths, the last segment is a device id.
@@ -50,11 +56,6 @@ impl<'de: 'a, 'a> Deserialize<'de> for JsonObject<'a> {
         deserializer.deserialize_map(ObjectVisitor)
     }
 }
-
-/// A JSON string that borrows from the input unless it contains escape sequences.
-#[derive(Deserialize)]
-#[serde(transparent)]
-struct CowStr<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'a> JsonObject<'a> {
     /// Parses a request body or a frame as a JSON object.
@@ -97,24 +98,49 @@ impl<'a> JsonObject<'a> {
             .map_err(|_| field_error(name, "wrong_type", expected))
     }
 
-    /// Parses an optional integer field. Values such as `7.0` are accepted, because some languages
-    /// write integers that way.
+    /// Converts an optional field. `expected` is the error detail if `convert` returns `None`.
+    fn converted<T>(
+        &self,
+        name: &'static str,
+        expected: &'static str,
+        convert: impl FnOnce(&'a RawValue) -> Option<T>,
+    ) -> Result<Option<T>, FieldError> {
+        let wrong_type = || field_error(name, "wrong_type", expected);
+        self.get(name).map(|value| convert(value).ok_or_else(wrong_type)).transpose()
+    }
+
+    /// Parses an optional integer field, such as `7`, `7.0` or `"7"`.
     pub(crate) fn integer<T: TryFrom<u64>>(
         &self,
         name: &'static str,
         expected: &'static str,
     ) -> Result<Option<T>, FieldError> {
-        let Some(value) = self.get(name) else { return Ok(None) };
-        let text = value.get();
-        let number =
-            text.parse().ok().or_else(|| u64::try_from(exact_integer(text.parse().ok()?)?).ok());
-        let number = number.and_then(|number| T::try_from(number).ok());
-        number.map(Some).ok_or_else(|| field_error(name, "wrong_type", expected))
+        self.converted(name, expected, |value| {
+            T::try_from(loose::whole_number(&loose::text(value)?)?).ok()
+        })
     }
 
-    /// Parses an optional string field.
+    /// Parses an optional string field. A number counts as the string of its digits.
     pub(crate) fn string(&self, name: &'static str) -> Result<Option<Cow<'a, str>>, FieldError> {
-        Ok(self.optional::<CowStr<'a>>(name, "must be a string")?.map(|text| text.0))
+        self.converted(name, "must be a string", loose::text)
+    }
+
+    /// Parses an optional array of strings or numbers. A missing array counts as empty.
+    pub(crate) fn strings(
+        &self,
+        name: &'static str,
+        expected: &'static str,
+    ) -> Result<Vec<Cow<'a, str>>, FieldError> {
+        let values = self.optional::<Vec<&'a RawValue>>(name, expected)?.unwrap_or_default();
+        let strings: Option<_> = values.into_iter().map(loose::text).collect();
+        strings.ok_or_else(|| field_error(name, "wrong_type", expected))
+    }
+
+    /// Parses a required string that encodes bytes, such as content or a key. A number is rejected,
+    /// even if its digits are valid Base64 or hex.
+    pub(crate) fn encoded(&self, name: &'static str) -> Result<Cow<'a, str>, FieldError> {
+        let text = self.optional::<CowStr<'a>>(name, "must be a string")?;
+        text.map(|text| text.0).ok_or_else(|| missing_field(name))
     }
 
     /// Parses a required string field.
@@ -134,17 +160,17 @@ impl<'a> JsonObject<'a> {
 
     /// Parses an optional string field into an owned value.
     pub(crate) fn text(&self, name: &'static str) -> Result<Option<String>, FieldError> {
-        self.optional(name, "must be a string")
+        Ok(self.string(name)?.map(Cow::into_owned))
     }
 
-    /// Parses a Boolean field that defaults to `false`.
+    /// Parses a Boolean field that defaults to `false`. Also accepts 0 and 1.
     pub(crate) fn flag(&self, name: &'static str) -> Result<bool, FieldError> {
-        Ok(self.optional(name, "must be true or false")?.unwrap_or_default())
+        Ok(self.converted(name, "must be true or false", loose::boolean)?.unwrap_or_default())
     }
 
-    /// Parses a required Base64 field.
+    /// Parses a required Base64 field, which may be a `data:` URI.
     pub(crate) fn base64(&self, name: &'static str) -> Result<Vec<u8>, FieldError> {
-        base64::decode(&self.required_string(name)?)
+        base64::decode(loose::strip_data_uri(&self.encoded(name)?))
             .map_err(|error| field_error(name, "invalid", error.to_string()))
     }
 
@@ -322,11 +348,11 @@ mod tests {
             let object = JsonObject::parse(body.as_bytes()).unwrap();
             object.integer::<u32>("n", "must be a whole number")
         };
-        for text in ["7", "7.0", "7e0", "0.7e1"] {
+        for text in ["7", "7.0", "7e0", "0.7e1", "\"7\""] {
             assert_eq!(read(text).unwrap(), Some(7), "{text}");
         }
         assert_eq!(read("null").unwrap(), None);
-        for text in ["7.5", "-7", "-7.0", "4294967296", "4294967296.0", "1e300", "\"7\"", "true"] {
+        for text in ["7.5", "-7", "-7.0", "4294967296", "4294967296.0", "1e300", "\"\"", "true"] {
             assert_eq!(read(text).unwrap_err().code, "wrong_type", "{text}");
         }
         let object = JsonObject::parse(b"{\"p\": 2.0, \"q\": 4.0}").unwrap();

@@ -76,10 +76,13 @@ pub(crate) fn check_timestamp(
 /// Returns the value of `X-MOSA-Timestamp` in Unix seconds, or `None` if it is missing or invalid.
 pub(crate) fn timestamp_seconds(headers: &HeaderMap) -> Option<u64> {
     let text = headers.get(TIMESTAMP_HEADER)?.to_str().ok()?;
-    let number: u64 = text.parse().ok().filter(|_| !text.starts_with('+'))?;
+    // The value may have a fraction, and Java prints such a number with an exponent.
+    let is_unsigned = text.starts_with(|first: char| first.is_ascii_digit());
+    let number = text.parse::<f64>().ok().filter(|number| is_unsigned && *number < 1e19)? as u64;
     // Some clients send the timestamp in milliseconds instead of seconds. Such a value has 13
     // digits.
-    Some(if text.len() == 13 { number / 1000 } else { number })
+    let is_milliseconds = number.checked_ilog10() == Some(12);
+    Some(if is_milliseconds { number / 1000 } else { number })
 }
 
 #[cfg(test)]
@@ -126,20 +129,17 @@ mod tests {
     fn timestamp_must_be_within_max_skew() {
         let max_skew = Duration::from_secs(300);
         let check = |text: &str| {
-            check_timestamp(&headers_with(TIMESTAMP_HEADER, text), 1_000_000, max_skew)
+            check_timestamp(&headers_with(TIMESTAMP_HEADER, text), 1_800_000_000_000, max_skew)
                 .map(str::to_owned)
                 .map_err(|problem| problem.code())
         };
-        assert_eq!(check("1000"), Ok("1000".to_owned()));
-        assert!(check("1300").is_ok() && check("700").is_ok());
-        assert_eq!(
-            check("0000001000999"),
-            Ok("0000001000999".to_owned()),
-            "a timestamp in milliseconds should be accepted"
-        );
-        assert_eq!(check("1301"), Err(codes::TIMESTAMP_SKEWED));
-        assert_eq!(check("699"), Err(codes::TIMESTAMP_SKEWED));
-        for invalid in ["", "abc", "-5", "1e3", "99999999999999999999999", "1000.5", "+1000"] {
+        for valid in ["1800000300", "1799999700", "1800000000999", "1800000000.5", "1.8E9"] {
+            assert_eq!(check(valid), Ok(valid.to_owned()));
+        }
+        for skewed in ["1800000301", "1799999699", "1800000301000.5", "0"] {
+            assert_eq!(check(skewed), Err(codes::TIMESTAMP_SKEWED), "{skewed}");
+        }
+        for invalid in ["", "abc", "-5", "inf", "1e999", "99999999999999999999999", "+1800000000"] {
             assert_eq!(check(invalid), Err(codes::TIMESTAMP_INVALID), "{invalid}");
         }
         let missing = check_timestamp(&HeaderMap::new(), 0, max_skew).unwrap_err();

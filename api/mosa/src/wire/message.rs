@@ -159,7 +159,7 @@ pub(crate) fn parse_acknowledgement(object: &JsonObject<'_>) -> Result<Vec<AckIt
         errors.push(missing_field("message_ids"));
     }
     let expected = "must be an array of strings";
-    if let Some(Some(ids)) = errors.check(object.optional::<Vec<String>>("message_ids", expected)) {
+    if let Some(ids) = errors.check(object.strings("message_ids", expected)) {
         for id in ids.iter().take(MAX_ACK_ITEMS + 1) {
             items.extend(
                 errors.check(parse_delivered_message_id("message_ids", id)).map(AckItem::Id),

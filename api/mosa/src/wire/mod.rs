@@ -4,5 +4,6 @@ pub(crate) mod base64;
 pub(crate) mod fields;
 pub(crate) mod headers;
 mod interoperable;
+pub(crate) mod loose;
 pub(crate) mod message;
 pub(crate) mod metadata;

@@ -17,6 +17,7 @@ mod idle_rss;
 mod invitations;
 mod isolation;
 mod limits;
+mod loose_types;
 mod msgpack;
 mod openapi;
 mod pong;

@@ -230,7 +230,8 @@ async fn registration_validates_each_field() {
         ("public_key", json!(weak)),
         ("public_key", json!(17)),
         ("signature", json!("no signature")),
-        ("challenge", json!(17)),
+        ("signature", json!(17)),
+        ("challenge", json!(true)),
     ] {
         let mut body = valid.clone();
         body[name] = value;

@@ -281,7 +281,7 @@ async fn each_invalid_field_is_reported() {
     };
     let cases = [
         (json!({}), vec!["recipient_id", "content"]),
-        (with_field("recipient_id", json!(5)), vec!["recipient_id"]),
+        (with_field("recipient_id", json!(true)), vec!["recipient_id"]),
         (with_field("recipient_id", json!("")), vec!["recipient_id"]),
         (with_field("recipient_id", json!(long)), vec!["recipient_id"]),
         (with_field("recipient_id", json!("a\u{0}b")), vec!["recipient_id"]),
@@ -294,7 +294,7 @@ async fn each_invalid_field_is_reported() {
         (with_field("priority", json!([1])), vec!["priority"]),
         (with_field("ttl_seconds", json!(0)), vec!["ttl_seconds"]),
         (with_field("ttl_seconds", json!(1e12)), vec!["ttl_seconds"]),
-        (with_field("ttl_seconds", json!("1")), vec!["ttl_seconds"]),
+        (with_field("ttl_seconds", json!("soon")), vec!["ttl_seconds"]),
     ];
     for (body, fields) in cases {
         let response = post(SEND, &body).bearer(&alice).send(server.address).await;

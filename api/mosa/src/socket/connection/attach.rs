@@ -51,7 +51,7 @@ impl ConnectionActor {
     ) -> Result<(), Problem> {
         self.check_rate_limit(None)?;
         let into_errors = |error| vec![error];
-        let token = object.required_string("token").map_err(into_errors)?;
+        let token = object.encoded("token").map_err(into_errors)?;
         let expected_device = object.string("device_id").map_err(into_errors)?;
         let expected_device = expected_device
             .map(|_| object.device_id("device_id"))
