@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
 use heliograph_mosa_wire::frames::ControlFrame;
 use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};
 use heliograph_websocket::{
-    Protocol, SendBuffer,
+    Cleanup, Protocol, SendBuffer,
     codec::{CloseCode, Flow},
 };
 use tokio::time::Instant;
@@ -110,7 +110,7 @@ impl DeviceProtocol {
             self.on_authenticated((principal, AuthMethod::Ticket), &options, out);
             return;
         }
-        let token = match object.required_string("token") {
+        let token = match object.encoded("token") {
             Ok(token) => token,
             Err(error) => {
                 let problem = resumed.and_then(Result::err).map_or(vec![error].into(), Into::into);
@@ -293,6 +293,13 @@ impl Protocol for DeviceProtocol {
             }
             ConnectionState::Authenticated(connection) => connection.on_deadline(out),
             ConnectionState::Authenticating(_) | ConnectionState::Rejected => {}
+        }
+    }
+
+    fn on_closed(self: Box<Self>) -> Option<Cleanup> {
+        match self.state {
+            ConnectionState::Authenticated(connection) => connection.finish_requests(),
+            _ => None,
         }
     }
 

@@ -29,7 +29,7 @@ use heliograph_websocket::{
     self as websocket, SendBuffer,
     codec::{CloseCode, Flow},
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     attached::{AttachedDevices, Attachment},
@@ -563,11 +563,15 @@ impl ConnectionActor {
         }
         self.detach_closed(out);
         self.poll_key_check(out, cx);
-        if !out.is_empty() {
+        // The client's requests must not time out while a long message is written to a slow link.
+        let is_writing = !out.is_empty();
+        if out.has_capacity_for_replies() {
+            self.poll_in_flight(out, cx);
+            self.process_deferred(out, cx);
+        }
+        if is_writing {
             return;
         }
-        self.poll_in_flight(out, cx);
-        self.process_deferred(out, cx);
         if self.drain_phase != DrainPhase::NotDraining {
             if self.drain_phase != DrainPhase::Closed && out.is_empty() && self.is_quiescent() {
                 self.finish_drain(out);
@@ -723,6 +727,19 @@ impl ConnectionActor {
             Err(RelayError::Banned) => out.close(CloseCode::Forbidden),
             Err(_) => out.close(CloseCode::TryAgainLater),
         }
+    }
+
+    /// Returns a future that finishes the cluster requests of a closed connection. An app that is
+    /// about to be suspended sends its last messages and closes without waiting for replies.
+    pub(super) fn finish_requests(mut self: Box<Self>) -> Option<websocket::Cleanup> {
+        let in_flight = self.in_flight.take().filter(|_| self.drain_phase != DrainPhase::Closed)?;
+        self.send_queue.close();
+        Some(Box::pin(async move {
+            // Ignore the results and a timeout, because the client can no longer get a reply.
+            let _ = timeout_at(self.service.timeout.deadline(), in_flight.count()).await;
+            // The requests' memory stays reserved until here.
+            drop(self);
+        }))
     }
 
     fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
