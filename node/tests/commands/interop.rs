@@ -50,6 +50,33 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     assert_eq!([python, node], ["passed"; 2]);
 }
 
+/// Runs `phone.dart` against a new TLS cluster, once for each list of additional arguments.
+fn run_dart_phone(runs: &[&[&str]]) {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = tls_cluster::start(dir.path(), 397);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let ca_file = dir.path().join("tls/client-ca.crt");
+    let gateway = format!("https://127.0.0.1:{}", nodes[0].http);
+    for run in runs {
+        let mut args = vec![gateway.as_str(), ca_file.to_str().unwrap()];
+        args.extend_from_slice(run);
+        assert_eq!(run_script("dart", "phone.dart", &args, &ca_file), "passed");
+    }
+}
+
+/// The second run simulates a slow link at 5 times its speed, which takes 10 s.
+#[test]
+#[ignore = "requires Dart"]
+fn dart_client_written_from_mosa_spec_works_on_fast_and_slow_links() {
+    run_dart_phone(&[&[], &["5"]]);
+}
+
+#[test]
+#[ignore = "takes a minute and requires Dart"]
+fn nightly_dart_client_transfers_300_kb_at_64_kbit_per_second() {
+    run_dart_phone(&[&["1"]]);
+}
+
 #[test]
 #[ignore = "requires Node.js"]
 fn web_app_encryption_interoperates_with_meshtastic() {
