@@ -12,6 +12,7 @@
 
 mod api;
 mod api_keys;
+mod call_signals;
 mod contact_cache;
 pub(crate) mod enqueue;
 mod ephemeral;
@@ -40,6 +41,7 @@ use self::{
         RelayHandle, auth::AuthApi, contacts::ContactsApi, device_admin::DeviceAdminApi,
         messaging::MessagingApi, node_info::NodeInfoApi, tickets::TicketVerifier,
     },
+    call_signals::CallSignals,
     ephemeral::EphemeralRouter,
     large_content::LargeContent,
     leader::{
@@ -145,6 +147,8 @@ impl RelayService {
                 readiness: Arc::clone(readiness),
             },
             ephemeral: Arc::clone(&ephemeral),
+            call_signals: CallSignals::new(&router, tasks),
+            calls: Arc::clone(&service.calls),
             push_triggers: Arc::clone(&service.push_triggers),
             quotas: Arc::clone(&service.sender_quotas),
         });

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AcceptPolicy, AckItem, ContactState, DeliveryWindow, DeviceInfo, MessageStatus,
+    AcceptPolicy, AckItem, ContactState, DeliveryWindow, DeviceInfo, MessageStatus, SignalKind,
     entities::{ChangeCause, EntityView, RowRange},
 };
 use heliograph_transport::NodeId;
@@ -251,6 +251,42 @@ pub(crate) enum RelayRequest {
         /// application may have missed them.
         items: Vec<MessagePosition>,
     },
+    /// Forwards a signaling frame of a call, and holds it if the recipient may be asleep. The
+    /// response is [`RelayResponse::Signaled`]. Requires the feature `MosaRevision2`.
+    Signal(Box<CallSignal>),
+    /// Reports that a device has received a call offer, so that it needs no push notification. The
+    /// response is [`RelayResponse::CallConfirmed`]. Requires the feature `MosaRevision2`.
+    ConfirmCall {
+        /// Key of the called device's mailbox.
+        mailbox: MailboxKey,
+        /// Keyed hash of the caller's device id if the device has replied to the caller, which also
+        /// discards the offer. `None` if only the device's WebSocket library has responded.
+        caller: Option<u64>,
+    },
+}
+
+/// Parameters of a [`RelayRequest::Signal`] request.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CallSignal {
+    /// A random id, by which the leader recognizes a retry.
+    pub(crate) id: u64,
+    /// The recipient's mailbox.
+    pub(crate) mailbox: MailboxKey,
+    /// Keyed hash of the sender's device id.
+    pub(crate) sender: u64,
+    /// The signal's role in the call.
+    pub(crate) kind: SignalKind,
+    /// The frame as encoded by the frontend.
+    pub(crate) payload: Bytes,
+}
+
+/// The leader's result for a [`CallSignal`]. See [`heliograph_cluster_api::EphemeralOutcome`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SignalResult {
+    Forwarded,
+    Held,
+    Unavailable,
+    Undisclosed,
 }
 
 /// Parameters of a [`RelayRequest::MessageStatus`] request.
@@ -452,6 +488,10 @@ pub(crate) enum RelayResponse {
     /// The response to [`RelayRequest::SenderUsage`], with one total for each sender.
     #[serde(rename = "Stored")]
     SenderUsage(Vec<UsageTotals>),
+    /// The response to [`RelayRequest::Signal`].
+    Signaled(SignalResult),
+    /// The response to [`RelayRequest::ConfirmCall`].
+    CallConfirmed,
 }
 
 /// The watched entities that changed since the node's last acknowledgement.
@@ -542,6 +582,13 @@ pub(crate) enum RelayNotice {
     /// its shard.
     #[serde(rename = "Sums")]
     SenderUsage(ShardUsageReport),
+    /// A call's signaling frame for one connection. Requires the feature `MosaRevision2`.
+    Signal {
+        /// The connection's session id, which is unique on its node.
+        session_id: u64,
+        /// The frame as encoded by the frontend.
+        payload: Bytes,
+    },
 }
 
 /// A leader's report of the storage that senders use in its shard.
@@ -950,6 +997,18 @@ pub(crate) mod tests {
         }
         for notice in notices() {
             assert_eq!(decode(&encode_outgoing(&notice, 0)[1..]), Some(notice));
+        }
+    }
+
+    #[test]
+    fn call_signaling_messages_round_trip() {
+        let (kind, payload) = (SignalKind::Offer, Bytes::from_static(&[1]));
+        let signal = CallSignal { id: 1, mailbox: mailbox(), sender: 2, kind, payload };
+        let notice = RelayNotice::Signal { session_id: 3, payload: signal.payload.clone() };
+        assert_eq!(decode(&encode_outgoing(&notice, 0)[1..]), Some(notice));
+        let confirm = RelayRequest::ConfirmCall { mailbox: mailbox(), caller: Some(2) };
+        for request in [RelayRequest::Signal(Box::new(signal)), confirm] {
+            assert_eq!(decode(&encode_outgoing(&request, 0)[1..]), Some(request));
         }
     }
 

@@ -24,6 +24,7 @@ mod rolling_restart;
 #[path = "../sim/seeds.rs"]
 mod seeds;
 mod senders;
+mod sleeping_phones;
 mod snapshots;
 mod support;
 mod traces;

@@ -97,12 +97,12 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         connection.wait_for_messages(2).await;
         alice.send(&cluster, 0, &bob, "m3").await.unwrap();
         connection.wait_for_messages(3).await;
+        assert_eq!(connection.session.acknowledge(&["m1", "m2", "m3"].map(by_id)), 3);
         assert_eq!(
             next_to_wake(all_relays(&cluster), 5).await,
             None,
-            "a connected device should not be notified"
+            "a connected device that confirms its messages should not be notified"
         );
-        assert_eq!(connection.session.acknowledge(&["m1", "m2", "m3"].map(by_id)), 3);
         drop(connection);
         tokio::time::sleep(Duration::from_secs(5)).await;
         alice.send(&cluster, 0, &bob, "m4").await.unwrap();

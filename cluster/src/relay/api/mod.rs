@@ -15,10 +15,10 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, ContactChange, ContactState,
     Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink, DevicePage,
-    EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, Messaging,
+    EphemeralFrame, EphemeralOutcome, Feature, FetchOptions, MessageRef, MessageStatus, Messaging,
     NewMessage, NodeInfo, Principal, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof,
     Registration, RelayError, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage,
-    Session, SignalKind, WakeUp,
+    Session, SignalKind, WakeReason, WakeUp,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -29,8 +29,9 @@ use self::{
 };
 use super::{
     api_keys::KeyParts,
+    call_signals::CallSignals,
     ephemeral::EphemeralRouter,
-    leader::{push_triggers::PushTriggers, sender_quotas::SenderQuotas},
+    leader::{calls::CallHandler, push_triggers::PushTriggers, sender_quotas::SenderQuotas},
 };
 use crate::model::{DeviceId, Message, Priority};
 
@@ -42,6 +43,8 @@ pub(super) struct RelayHandle {
     pub(super) device_admin: DeviceAdminApi,
     pub(super) node_info: NodeInfoApi,
     pub(super) ephemeral: Arc<EphemeralRouter>,
+    pub(super) call_signals: CallSignals,
+    pub(super) calls: Arc<CallHandler>,
     pub(super) push_triggers: Arc<PushTriggers>,
     pub(super) quotas: Arc<SenderQuotas>,
 }
@@ -206,7 +209,11 @@ impl Messaging for RelayHandle {
 
     fn is_wake_up_needed(&self, wake_up: &WakeUp) -> bool {
         let Ok(topology) = self.messaging.router.topology() else { return false };
-        self.push_triggers.needs_push(&topology.key_hasher().mailbox(&wake_up.device))
+        let mailbox = topology.key_hasher().mailbox(&wake_up.device);
+        match wake_up.reason {
+            WakeReason::Message => self.push_triggers.is_unfetched(&mailbox),
+            WakeReason::Call { .. } => self.calls.has_unconfirmed_offer(&mailbox),
+        }
     }
 
     fn connect(
@@ -230,10 +237,13 @@ impl Messaging for RelayHandle {
     fn send_call_signal(
         &self,
         frame: EphemeralFrame,
-        _kind: SignalKind,
+        kind: SignalKind,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
-        Box::pin(self.ephemeral.forward(frame, deadline))
+        match self.messaging.router.has_feature(Feature::MosaRevision2) {
+            true => Box::pin(self.call_signals.send(frame, kind, deadline)),
+            false => self.send_ephemeral(frame, deadline),
+        }
     }
 }
 

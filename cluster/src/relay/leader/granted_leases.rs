@@ -287,6 +287,11 @@ impl GrantedLeases {
         subscription_ids(&self.by_mailbox, mailbox).map(|id| NodeId(id.node)).collect()
     }
 
+    /// Returns the connections that are subscribed to the mailbox.
+    pub(crate) fn subscriptions(&self, mailbox: &MailboxKey) -> Vec<SubscriptionId> {
+        subscription_ids(&self.by_mailbox, mailbox).collect()
+    }
+
     /// Records that `node` may cache an API key while its lease is valid. Returns the lease id, or
     /// `None` if the node has no lease or already caches too many keys.
     pub(crate) fn add_key(

@@ -1,7 +1,7 @@
 //! The leader side of the relay: serves requests for the shards that this node leads.
 //!
 //! `request_dispatch` assembles the parts and dispatches each request to the handler of its family:
-//! `auth`, `contacts`, `device_admin`, `entities`, `rest_reads`, `sender_queries` or
+//! `auth`, `calls`, `contacts`, `device_admin`, `entities`, `rest_reads`, `sender_queries` or
 //! `subscriptions`. The handlers build on these parts:
 //!
 //! - `led_shards` checks leadership and proposes commands.
@@ -10,15 +10,18 @@
 //! - `mailboxes` runs the mailbox actors.
 //! - `notifier` and `key_invalidation` send notices and key revocations to other nodes.
 //! - `sender_quotas` and `recipient_check` decide which quotas apply to a new message.
+//! - `held_calls` keeps call offers until their recipients wake up.
 //! - `push_triggers` finds the devices that need a push notification.
 
 mod auth;
+pub(crate) mod calls;
 mod contacts;
 mod device_admin;
 mod disk_admission;
 pub(crate) mod dispatch_signal;
 mod entities;
 pub(crate) mod granted_leases;
+mod held_calls;
 mod key_invalidation;
 mod lease_grantor;
 pub(crate) mod led_shards;

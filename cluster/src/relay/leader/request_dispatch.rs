@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     auth::AuthHandler,
+    calls::CallHandler,
     contacts::ContactHandler,
     device_admin::DeviceAdminHandler,
     dispatch_signal::DispatchSignal,
@@ -53,6 +54,7 @@ pub(crate) struct ShardService {
     grantor: Arc<LeaseGrantor>,
     key_holders: Arc<KeyHolders>,
     pub(crate) push_triggers: Arc<PushTriggers>,
+    pub(crate) calls: Arc<CallHandler>,
     pub(crate) sender_quotas: Arc<SenderQuotas>,
     pub(crate) dispatch_signal: Arc<DispatchSignal>,
     recipients: Recipients,
@@ -73,6 +75,7 @@ impl ShardService {
         let grantor = Arc::new(LeaseGrantor::new(shards, &leases, notifier, &mailboxes, env));
         let key_holders = Arc::new(KeyHolders::new(shards, &leases, notifier));
         let sender_quotas = Arc::new(SenderQuotas::new(shards, notifier));
+        let calls = Arc::new(CallHandler::new(shards, &leases, notifier, &push_triggers));
         Arc::new(Self {
             recipients: Recipients::new(shards),
             auth: AuthHandler::new(shards, &leases, &grantor, &key_holders),
@@ -87,12 +90,14 @@ impl ShardService {
                 &grantor,
                 &mailboxes,
                 &push_triggers,
+                &calls,
             ),
             shards: Arc::clone(shards),
             mailboxes,
             grantor,
             key_holders,
             push_triggers,
+            calls,
             sender_quotas,
             dispatch_signal: Arc::default(),
         })
@@ -112,11 +117,12 @@ impl ShardService {
     }
 
     /// Periodically removes the subscription leases and entity watches that other nodes did not
-    /// renew. Runs until the future is dropped.
+    /// renew, and runs the timers of held calls. Runs until the future is dropped.
     async fn run_lease_sweeper(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LEASE_SWEEP_INTERVAL).await;
             self.grantor.remove_expired();
+            self.calls.on_tick();
             self.entities.watch_registry.remove_expired(Instant::now());
         }
     }
@@ -236,6 +242,8 @@ impl ShardService {
                 self.device_admin.sender_usage(shard, &senders)
             }
             RelayRequest::CheckQuota(check) => self.sender_queries.check_quota(&check),
+            RelayRequest::Signal(signal) => self.calls.signal(*signal),
+            RelayRequest::ConfirmCall { mailbox, caller } => self.calls.confirm(&mailbox, caller),
         };
         result.unwrap_or_else(RelayResponse::Failed)
     }
@@ -252,7 +260,8 @@ impl ShardObserver for ShardService {
             let (mailbox, event) = match effect {
                 Effect::Enqueued { mailbox, message, push_enabled } => {
                     if push_enabled {
-                        self.push_triggers.trigger_if_offline(mailbox, true);
+                        let is_in_use = self.mailboxes.registry.get(&mailbox).is_some();
+                        self.push_triggers.on_enqueued(mailbox, message.position(), is_in_use);
                     }
                     (mailbox, MailboxEvent::Enqueued(message))
                 }
@@ -286,12 +295,13 @@ impl ShardObserver for ShardService {
             self.entities.watch_registry.remove_shard(shard, Some(fence));
             self.grantor.enter_term(fence);
             self.dispatch_signal.wake(shard);
-            self.push_triggers.queue.schedule_scan(shard);
+            self.push_triggers.on_elected(shard);
             return;
         }
         self.mailboxes.registry.close_shard(shard, None);
         self.entities.watch_registry.remove_shard(shard, None);
         self.grantor.leave_term(shard);
+        self.calls.remove_shard(shard);
     }
 }
 

@@ -92,6 +92,7 @@ impl PullHandler {
         mut items: Vec<AckItem>,
         deadline: Instant,
     ) -> Result<RelayResponse, LeaderError> {
+        self.push_triggers.queue.on_mailbox_read(&mailbox);
         items.truncate(MAX_ACK_ITEMS);
         let (reply, reply_rx) = oneshot::channel();
         self.mailboxes.send(mailbox, MailboxEvent::Resolve { items, reply })?;

@@ -10,6 +10,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     auth::read_key,
+    calls::CallHandler,
     granted_leases::{GrantedLeases, SubscribeOutcome},
     lease_grantor::LeaseGrantor,
     led_shards::{LedShards, storage_error},
@@ -73,6 +74,7 @@ pub(super) struct SubscriptionHandler {
     grantor: Arc<LeaseGrantor>,
     mailboxes: Arc<Mailboxes>,
     push_triggers: Arc<PushTriggers>,
+    calls: Arc<CallHandler>,
 }
 
 impl SubscriptionHandler {
@@ -82,6 +84,7 @@ impl SubscriptionHandler {
         grantor: &Arc<LeaseGrantor>,
         mailboxes: &Arc<Mailboxes>,
         push_triggers: &Arc<PushTriggers>,
+        calls: &Arc<CallHandler>,
     ) -> Self {
         Self {
             shards: Arc::clone(shards),
@@ -89,6 +92,7 @@ impl SubscriptionHandler {
             grantor: Arc::clone(grantor),
             mailboxes: Arc::clone(mailboxes),
             push_triggers: Arc::clone(push_triggers),
+            calls: Arc::clone(calls),
         }
     }
 
@@ -150,7 +154,11 @@ impl SubscriptionHandler {
         let mailbox = entry.mailbox;
         self.push_triggers.queue.on_mailbox_read(&mailbox);
         match self.mailboxes.send(mailbox, event) {
-            Ok(()) => subscribe_result(handle, &mailbox),
+            Ok(()) => {
+                self.push_triggers.trigger_if_pending(&mailbox);
+                self.calls.on_subscribed(handle, fence.shard, &mailbox, id);
+                subscribe_result(handle, &mailbox)
+            }
             Err(failure) => {
                 self.leases.lock().remove_subscription(id);
                 if failure == LeaderError::Overloaded {
@@ -194,6 +202,9 @@ impl SubscriptionHandler {
         let UpdateEntry { session_id, generation, written, acked, retained } = entry;
         let id = SubscriptionId { node: from.0, number: session_id };
         let mailbox = self.leases.lock().subscription_mailbox(id, generation)?;
+        if !acked.is_empty() || !retained.is_empty() {
+            self.push_triggers.queue.on_mailbox_read(&mailbox);
+        }
         let handle = self.mailboxes.registry.get(&mailbox)?;
         let (reply, reply_rx) = oneshot::channel();
         let event = MailboxEvent::Update { id, generation, written, acked, reply };

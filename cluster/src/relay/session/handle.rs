@@ -19,7 +19,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{manager::SessionManager, ordered_sender::OrderedSender, shard_sessions::SessionEntry};
 use crate::{
     model::Priority,
-    relay::{large_content::LargeContent, router::ShardRouter},
+    relay::{call_signals::confirm_call, large_content::LargeContent, router::ShardRouter},
 };
 
 /// The [`Session`] of one connection. Dropping the handle ends the session.
@@ -103,7 +103,12 @@ impl Session for SessionHandle {
         }
     }
 
-    fn confirm_call_offer(&self) {}
+    fn confirm_call_offer(&self) {
+        let (router, mailbox) = (Arc::clone(&self.manager.router), self.entry.mailbox);
+        self.manager.tasks.spawn("confirm-call", async move {
+            confirm_call(&router, mailbox, None).await;
+        });
+    }
 
     fn resume_after(&self, delay: Duration) {
         let entry = Arc::clone(&self.entry);

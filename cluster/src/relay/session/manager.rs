@@ -255,6 +255,13 @@ impl NoticeSink for SessionManager {
                     self.index.close(&entry, CloseReason::TryAgainLater);
                 }
             }
+            RelayNotice::Signal { session_id, payload } => {
+                if let Some(entry) = self.index.get(session_id)
+                    && entry.sink.push(Push::Ephemeral(payload)).is_err()
+                {
+                    ::metrics::counter!(metrics::EPHEMERAL_DROPPED_TOTAL).increment(1);
+                }
+            }
             // Ignore all other kinds of notices, because they are not addressed to client sessions.
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use heliograph_cluster_api::{
     AckItem, CloseReason, ContactChange, ContactState, EphemeralFrame, EphemeralOutcome,
-    MessageStatus, Push, RelayError, RevokeScope, model::Priority,
+    MessageStatus, Push, RelayError, RevokeScope, SignalKind, model::Priority,
 };
 use heliograph_testkit::{eventually, secs};
 use tokio::time::sleep;
@@ -27,6 +27,7 @@ contract!(
     sends_on_one_connection_keep_their_order,
     revoked_key_cannot_connect_or_send,
     ephemeral_frame_reveals_presence_only_to_contacts,
+    contacts_offer_is_held_until_hang_up,
 );
 
 async fn connection_gets_backlog_then_new_messages(services: &Services) {
@@ -181,4 +182,30 @@ async fn ephemeral_frame_reveals_presence_only_to_contacts(services: &Services) 
     let pushes = connection.read();
     assert!(matches!(&pushes[..], [Push::Ephemeral(payload)] if payload == "carol"), "{pushes:?}");
     assert!(services.pending("bob").await.is_empty());
+}
+
+async fn contacts_offer_is_held_until_hang_up(services: &Services) {
+    let bob = services.sign_up("bob").await;
+    let approve = ContactChange::Set(id("alice"), Some(ContactState::Approved));
+    services.update_contacts("bob", approve).await;
+    // A new cluster needs a moment to enable its features.
+    sleep(secs(5)).await;
+    let send = async |from: &str, kind| {
+        let payload = from.to_owned().into();
+        let frame = EphemeralFrame { sender: id(from), recipient: id("bob"), payload };
+        services.relay.send_call_signal(frame, kind, deadline()).await.unwrap()
+    };
+    assert_eq!(send("alice", SignalKind::Offer).await, EphemeralOutcome::Unavailable);
+    services.update_contacts("bob", ContactChange::SetPushEnabled(true)).await;
+    assert_eq!(send("alice", SignalKind::Offer).await, EphemeralOutcome::Held);
+    assert_eq!(send("carol", SignalKind::Offer).await, EphemeralOutcome::Undisclosed);
+
+    let mut first = services.connect(&bob);
+    sleep(secs(1)).await;
+    let pushes = first.read();
+    assert!(matches!(&pushes[..], [Push::Ephemeral(payload)] if payload == "alice"), "{pushes:?}");
+    assert_eq!(send("alice", SignalKind::HangUp).await, EphemeralOutcome::Forwarded);
+    let mut second = services.connect(&bob);
+    sleep(secs(1)).await;
+    assert_eq!((first.read().len(), second.read().len()), (1, 0));
 }

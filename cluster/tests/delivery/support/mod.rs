@@ -4,3 +4,4 @@ pub(crate) mod bulk_faults;
 pub(crate) mod cluster;
 pub(crate) mod device;
 mod slow_log;
+pub(crate) mod wake_ups;

@@ -1,0 +1,221 @@
+//! The call offers that a leader holds until their recipients wake up.
+//!
+//! Offers are kept only in memory, because signaling contains IP addresses and is never stored. A
+//! leader change therefore drops them, and the caller must call again.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use heliograph_cluster_api::CALL_OFFER_TTL;
+use tokio::time::Instant;
+
+use crate::{machine::SubscriptionId, model::MailboxKey};
+
+/// Time for which a connected device may leave an offer unconfirmed before it is notified. It is
+/// shorter than the time for a message, because the caller is waiting.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time between two push notifications for an offer that the caller repeats.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of callers whose offers are held for one device.
+const MAX_CALLS_PER_DEVICE: usize = 4;
+/// Maximum size of one call's held signals. An encrypted video offer has about 15 KiB and an ICE
+/// candidate less than 1 KiB. All of a device's calls together fit in a connection's send queue.
+const MAX_CALL_BYTES: usize = 64 * 1024;
+/// Maximum size of all held signals on a node, which is enough for 2,000 typical calls.
+const MAX_TOTAL_BYTES: usize = 64 * 1024 * 1024;
+/// Size that is added to each signal, so that the size limits also limit the number of signals.
+const SIGNAL_OVERHEAD_BYTES: usize = 512;
+/// Maximum number of connections for which a call remembers what they have received.
+const MAX_CURSORS: usize = 64;
+
+/// The called device's mailbox, and a keyed hash of the caller's device id.
+pub(super) type CallKey = (MailboxKey, u64);
+
+struct HeldCall {
+    /// The offer, and then the caller's later signals.
+    signals: Vec<Bytes>,
+    bytes: usize,
+    expires_at: Instant,
+    /// The number of signals that each connection has been sent.
+    cursors: Vec<(SubscriptionId, usize)>,
+    /// Whether the device has confirmed that it has the offer.
+    is_confirmed: bool,
+    /// The time at which a push notification is due, until it is requested.
+    push_at: Option<Instant>,
+    /// The earliest time for another push notification.
+    repeat_at: Instant,
+}
+
+/// The held calls of all shards that this node leads.
+#[derive(Default)]
+pub(super) struct HeldCalls {
+    calls: BTreeMap<CallKey, HeldCall>,
+    bytes: usize,
+}
+
+impl HeldCalls {
+    /// Holds an offer in place of the caller's previous one. Returns `false` if there is no space.
+    pub(super) fn offer(
+        &mut self,
+        key: CallKey,
+        offer: &Bytes,
+        is_connected: bool,
+        now: Instant,
+    ) -> bool {
+        let repeat_at = self.calls.get(&key).map_or(now, |previous| previous.repeat_at);
+        self.remove(&key);
+        if self.callers(&key.0).len() >= MAX_CALLS_PER_DEVICE {
+            return false;
+        }
+        let push_at = if is_connected { now + CONFIRM_TIMEOUT } else { now };
+        let call = HeldCall {
+            signals: Vec::new(),
+            bytes: 0,
+            expires_at: now + CALL_OFFER_TTL,
+            cursors: Vec::new(),
+            is_confirmed: false,
+            push_at: Some(push_at.max(repeat_at)),
+            repeat_at,
+        };
+        self.calls.insert(key, call);
+        let is_held = self.append(&key, offer, now);
+        if !is_held {
+            self.remove(&key);
+        }
+        is_held
+    }
+
+    /// Holds a signal that follows an offer. Returns `false` if there is no offer or no space.
+    pub(super) fn append(&mut self, key: &CallKey, signal: &Bytes, now: Instant) -> bool {
+        let Some(call) = self.calls.get_mut(key) else { return false };
+        let bytes = signal.len() + SIGNAL_OVERHEAD_BYTES;
+        if call.expires_at <= now
+            || call.bytes + bytes > MAX_CALL_BYTES
+            || self.bytes + bytes > MAX_TOTAL_BYTES
+        {
+            return false;
+        }
+        // Copy the signal, because it may be a slice that keeps a much larger buffer alive.
+        call.signals.push(Bytes::copy_from_slice(signal));
+        call.bytes += bytes;
+        self.bytes += bytes;
+        true
+    }
+
+    /// Returns the signals that a connection has not been sent yet, and records them as sent.
+    pub(super) fn take_unsent(
+        &mut self,
+        key: &CallKey,
+        id: SubscriptionId,
+        now: Instant,
+    ) -> &[Bytes] {
+        let Some(call) = self.calls.get_mut(key).filter(|call| now < call.expires_at) else {
+            return &[];
+        };
+        let index = call.cursors.iter().position(|(known, _)| *known == id);
+        let sent = index.map_or(0, |index| call.cursors.remove(index).1);
+        if call.cursors.len() == MAX_CURSORS {
+            call.cursors.remove(0);
+        }
+        call.cursors.push((id, call.signals.len()));
+        &call.signals[sent..]
+    }
+
+    /// Returns the callers whose offers are held for a device.
+    pub(super) fn callers(&self, mailbox: &MailboxKey) -> Vec<u64> {
+        let calls = self.calls.range((*mailbox, 0)..=(*mailbox, u64::MAX));
+        calls.map(|((_, caller), _)| *caller).collect()
+    }
+
+    /// Cancels the push notifications for a device that is awake. The offers stay held, because the
+    /// app may not have been listening yet.
+    pub(super) fn confirm(&mut self, mailbox: &MailboxKey) {
+        for (_, call) in self.calls.range_mut((*mailbox, 0)..=(*mailbox, u64::MAX)) {
+            (call.is_confirmed, call.push_at) = (true, None);
+        }
+    }
+
+    /// Returns `true` if an offer that the device has not confirmed is held for the device.
+    pub(super) fn has_unconfirmed(&self, mailbox: &MailboxKey, now: Instant) -> bool {
+        let mut calls = self.calls.range((*mailbox, 0)..=(*mailbox, u64::MAX));
+        calls.any(|(_, call)| !call.is_confirmed && now < call.expires_at)
+    }
+
+    /// Discards a call.
+    pub(super) fn remove(&mut self, key: &CallKey) {
+        self.bytes -= self.calls.remove(key).map_or(0, |call| call.bytes);
+    }
+
+    /// Discards the calls to the devices that `should_remove` selects.
+    pub(super) fn remove_devices(&mut self, should_remove: impl Fn(&MailboxKey) -> bool) {
+        self.calls.retain(|(mailbox, _), _| !should_remove(mailbox));
+        self.bytes = self.calls.values().map(|call| call.bytes).sum();
+    }
+
+    /// If a call's push notification is due, returns the time at which the offer expires.
+    pub(super) fn take_due_push(&mut self, key: &CallKey, now: Instant) -> Option<Instant> {
+        self.calls.get_mut(key)?.take_due_push(now)
+    }
+
+    /// Discards expired calls. Returns the devices whose push notification is due, each with the
+    /// time at which its offer expires.
+    pub(super) fn tick(&mut self, now: Instant) -> Vec<(MailboxKey, Instant)> {
+        let mut due = Vec::new();
+        self.calls.retain(|(mailbox, _), call| {
+            if call.expires_at <= now {
+                self.bytes -= call.bytes;
+                return false;
+            }
+            due.extend(call.take_due_push(now).map(|expires_at| (*mailbox, expires_at)));
+            true
+        });
+        due
+    }
+}
+
+impl HeldCall {
+    fn take_due_push(&mut self, now: Instant) -> Option<Instant> {
+        self.push_at.take_if(|push_at| *push_at <= now)?;
+        self.repeat_at = now + REPEAT_INTERVAL;
+        Some(self.expires_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PHONE: MailboxKey = MailboxKey([1; 16]);
+    const CALL: CallKey = (PHONE, 7);
+    static OFFER: Bytes = Bytes::from_static(b"offer");
+
+    #[test]
+    fn repeated_offer_is_pushed_once_per_interval() {
+        let (mut calls, start) = (HeldCalls::default(), Instant::now());
+        let mut pushes = 0;
+        for second in 0..30 {
+            let now = start + Duration::from_secs(second);
+            assert!(calls.offer(CALL, &OFFER, false, now));
+            pushes += calls.tick(now).len();
+        }
+        assert_eq!(pushes, 3);
+    }
+
+    #[test]
+    fn memory_is_limited_per_call_device_and_node() {
+        let (mut calls, now) = (HeldCalls::default(), Instant::now());
+        let held = (0..100).filter(|caller| calls.offer((PHONE, *caller), &OFFER, false, now));
+        assert_eq!(held.count(), MAX_CALLS_PER_DEVICE);
+        let appended = (0..1000).filter(|_| calls.append(&(PHONE, 0), &Bytes::new(), now));
+        assert_eq!(appended.count(), MAX_CALL_BYTES / SIGNAL_OVERHEAD_BYTES - 2);
+
+        calls.remove_devices(|_| true);
+        let largest = Bytes::from(vec![0; MAX_CALL_BYTES - SIGNAL_OVERHEAD_BYTES]);
+        let held = (0..2000_u128).filter(|device| {
+            calls.offer((MailboxKey(device.to_be_bytes()), 7), &largest, false, now)
+        });
+        assert_eq!(held.count(), MAX_TOTAL_BYTES / MAX_CALL_BYTES);
+        assert!(calls.tick(now + CALL_OFFER_TTL).is_empty());
+        assert_eq!((calls.calls.len(), calls.bytes), (0, 0));
+    }
+}
