@@ -1,15 +1,24 @@
 //! Web Push notifications for new messages from radios. A notification carries no message content.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Row, Transaction, TxnError},
+};
 use heliograph_mesh_wire::api::{Success, WebPushServerKey, WebPushSubscription};
-use heliograph_push::{InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey};
+use heliograph_push::{
+    InvalidSubscription, Notification, PushClient, PushSender, PushSubscription, Recipient,
+    VapidKey,
+};
 use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
 use crate::{
     auth::VerifiedToken,
@@ -20,9 +29,14 @@ use crate::{
 
 /// Row key of the account's push subscription.
 pub(crate) const SUBSCRIPTION_KEY: &str = "push";
-/// Maximum concurrent push requests. Further notifications are dropped, and those browsers see the
-/// messages on their next visit.
-const MAX_CONCURRENT_PUSHES: usize = 64;
+/// Row key of the account's [`RetryRow`].
+pub(crate) const RETRY_KEY: &str = "push-retry";
+
+/// Marks an account whose notification has failed and is being retried. Reading the account's
+/// messages on any node deletes the row, which ends the retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RetryRow;
+impl Row for RetryRow {}
 
 /// A stored Web Push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -65,7 +79,7 @@ pub(crate) async fn set_push_subscription(
         };
         invalid_field(field, "invalid", error.to_string())
     })?;
-    if !notifier.client.is_allowed(&target) {
+    if !notifier.sender.is_allowed(&target) {
         return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
     }
     notifier.store_subscription(&token.account, Some(SubscriptionRow(target))).await?;
@@ -88,11 +102,8 @@ pub(crate) async fn delete_push_subscription(
 /// Sends Web Push notifications to browsers.
 pub(crate) struct PushNotifier {
     cluster: Arc<ClusterClient>,
-    client: PushClient,
-    /// Operator contact that is sent to push services.
-    contact: Option<String>,
+    sender: PushSender,
     identity: OnceCell<VapidKey>,
-    permits: Arc<Semaphore>,
     tasks: Supervisor,
 }
 
@@ -103,14 +114,8 @@ impl PushNotifier {
         contact: Option<String>,
         tasks: Supervisor,
     ) -> Self {
-        Self {
-            cluster,
-            client,
-            contact,
-            identity: OnceCell::new(),
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PUSHES)),
-            tasks,
-        }
+        let sender = PushSender::new(client, cluster.env.clone(), contact);
+        Self { cluster, sender, identity: OnceCell::new(), tasks }
     }
 
     async fn identity(&self) -> Result<&VapidKey, Problem> {
@@ -133,33 +138,128 @@ impl PushNotifier {
         Ok(self.cluster.transact(&account_entity(account_name), store).await?)
     }
 
-    /// Notifies the account's browser in a background task. If the push fails, the browser sees the
-    /// messages on its next visit.
+    /// Notifies the account's browser in a background task, with retries. If the notification is
+    /// lost, the browser sees the messages on its next visit.
     pub(crate) fn spawn_notification(self: &Arc<Self>, account_name: String) {
-        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return };
-        let notifier = Arc::clone(self);
+        let browser = Browser { notifier: Arc::clone(self), account_name, is_marked: false.into() };
         self.tasks.spawn("mesh-push", async move {
-            if let Err(problem) = notifier.send_notification(&account_name).await {
-                tracing::debug!(code = problem.code().as_str(), "failed to send push notification");
-            }
-            drop(permit);
+            let sender = &browser.notifier.sender;
+            sender.notify(&browser.account_name, &browser, Notification::message()).await;
         });
     }
+}
 
-    async fn send_notification(&self, account_name: &str) -> Result<(), Problem> {
-        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY);
-        let stored = self.cluster.read(&account_entity(account_name), read).await?;
-        let Some(SubscriptionRow(target)) = stored else { return Ok(()) };
-        let (identity, contact) = (self.identity().await?, self.contact.as_deref());
-        let result =
-            self.client.send(&target, identity, contact, self.cluster.now_ms() / 1000).await;
-        match result {
-            Err(PushError::Gone) => self.store_subscription(account_name, None).await,
-            Err(error) => {
-                tracing::debug!(%error, "push service request failed");
-                Ok(())
+/// Returns `true` if a notification to the account is being retried.
+pub(crate) fn is_retrying(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(txn.get::<RetryRow>(RETRY_KEY)?.is_some())
+}
+
+/// Ends the retries of a notification, because the account's messages have been fetched.
+pub(crate) async fn cancel_retries(cluster: &ClusterClient, account_name: &str) {
+    let delete = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        txn.delete(RETRY_KEY);
+        Ok(())
+    };
+    // If the transaction fails, the browser only gets a needless notification.
+    let _ = cluster.transact(&account_entity(account_name), delete).await;
+}
+
+/// The browser that one notification is for.
+struct Browser {
+    notifier: Arc<PushNotifier>,
+    account_name: String,
+    /// Whether the account's [`RetryRow`] has been written for this notification.
+    is_marked: AtomicBool,
+}
+
+impl Recipient for Browser {
+    type Error = Problem;
+
+    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
+        self.notifier.identity().await
+    }
+
+    async fn subscription(&self) -> Result<Option<PushSubscription>, Problem> {
+        let read = |txn: &mut Transaction<'_>| {
+            if self.is_marked.load(Ordering::Relaxed) && !is_retrying(txn)? {
+                return Ok(None);
             }
-            Ok(()) => Ok(()),
+            txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY)
+        };
+        let stored = self.notifier.cluster.read(&account_entity(&self.account_name), read).await?;
+        Ok(stored.map(|SubscriptionRow(subscription)| subscription))
+    }
+
+    async fn remove(&self, gone: &PushSubscription) -> Result<(), Problem> {
+        let delete = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            if txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY)?.is_some_and(|row| row.0 == *gone) {
+                txn.delete(SUBSCRIPTION_KEY);
+            }
+            Ok(())
+        };
+        Ok(self.notifier.cluster.transact(&account_entity(&self.account_name), delete).await?)
+    }
+
+    async fn before_retry(&self) {
+        let cluster = &self.notifier.cluster;
+        if self.is_marked.load(Ordering::Relaxed)
+            || !cluster.entities.has_feature(Feature::MeshRevision2)
+        {
+            return;
         }
+        let mark = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            if txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY)?.is_some() {
+                txn.put(RETRY_KEY, &RetryRow);
+            }
+            Ok(())
+        };
+        let marked = cluster.transact(&account_entity(&self.account_name), mark).await;
+        self.is_marked.store(marked.is_ok(), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use base64::{Engine as _, engine::general_purpose::STANDARD};
+    use heliograph_push::{EgressClient, EgressPolicy};
+
+    use super::*;
+
+    fn subscription(path: &str) -> PushSubscription {
+        let (key, secret) = (STANDARD.encode([4; 65]), STANDARD.encode([0; 16]));
+        PushSubscription::new(&format!("https://push.example/{path}"), &key, &secret).unwrap()
+    }
+
+    async fn subscribed_browser(subscription: &PushSubscription) -> Browser {
+        let fakes = heliograph_testkit::cluster();
+        let request_timeout = Duration::from_secs(10);
+        let cluster = ClusterClient { entities: fakes.entities, env: fakes.env, request_timeout };
+        let client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+        let tasks = Supervisor::new(Default::default());
+        let notifier = Arc::new(PushNotifier::new(Arc::new(cluster), client, None, tasks));
+        let row = SubscriptionRow(subscription.clone());
+        notifier.store_subscription("alice", Some(row)).await.unwrap();
+        Browser { notifier, account_name: "alice".to_owned(), is_marked: false.into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gone_subscription_does_not_delete_a_newer_one() {
+        let browser = subscribed_browser(&subscription("new")).await;
+        browser.remove(&subscription("old")).await.unwrap();
+        assert_eq!(browser.subscription().await.unwrap(), Some(subscription("new")));
+        browser.remove(&subscription("new")).await.unwrap();
+        assert_eq!(browser.subscription().await.unwrap(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn notification_is_retried_until_messages_are_fetched() {
+        let browser = subscribed_browser(&subscription("a")).await;
+        browser.before_retry().await;
+        assert!(browser.subscription().await.unwrap().is_some());
+        cancel_retries(&browser.notifier.cluster, "alice").await;
+        browser.before_retry().await;
+        assert_eq!(browser.subscription().await.unwrap(), None);
     }
 }

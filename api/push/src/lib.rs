@@ -10,7 +10,7 @@
 //!
 //! # Example
 //!
-//! Validate a browser's subscription before storing it. [`PushClient::send`] can then wake the
+//! Validate a browser's subscription before storing it. [`PushSender::notify`] can then wake the
 //! device.
 //!
 //! ```
@@ -32,23 +32,32 @@
 //! ```
 
 mod encryption;
+mod sender;
 mod vapid;
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
+use bytes::Bytes;
+use heliograph_cluster_api::BoxFuture;
 use heliograph_egress::{RequestError, RequestLimits};
-use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 pub use heliograph_egress::{EgressClient, EgressPolicy};
+pub use sender::{PushSender, Recipient};
 pub use vapid::{VAPID_KEY, VapidKey};
 
-/// Seconds that a push service may keep a notification for an offline phone (1 day). The message
-/// itself stays in the mailbox for longer.
-const TTL: &str = "86400";
-/// Limits for a request to a push service. Only the response status is used.
+/// Time for which a message's notification is retried, or kept by the push service for an offline
+/// phone. The message itself stays in the mailbox for longer.
+const MESSAGE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// Limits for a request to a push service. The response body is not used.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 /// The constant notification payload, which only signals that something is waiting.
@@ -121,49 +130,93 @@ impl PushSubscription {
     }
 }
 
+/// The subject of a notification. At the push service, a notification replaces an earlier one with
+/// the same topic, so a phone that was offline gets only one of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Topic {
+    Message,
+    /// Calls have their own topic, because a short-lived notification for a call must not replace
+    /// the notification for a message.
+    Call,
+}
+
+/// A request to wake a device.
+#[derive(Clone, Copy, Debug)]
+pub struct Notification {
+    topic: Topic,
+    expires_at: Instant,
+}
+
+impl Notification {
+    /// Creates the notification for a waiting message, which expires after 1 day.
+    pub fn message() -> Self {
+        Self { topic: Topic::Message, expires_at: Instant::now() + MESSAGE_TTL }
+    }
+
+    /// Creates the notification for a call, which expires together with the call's offer.
+    pub fn call(expires_at: Instant) -> Self {
+        Self { topic: Topic::Call, expires_at }
+    }
+}
+
 /// The reason that a push notification was not sent.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum PushError {
-    /// The subscription is no longer valid. The caller should delete it.
+enum PushError {
     #[error("the push subscription is no longer valid")]
     Gone,
-    /// The push service is overloaded or unreachable. The caller should retry later.
-    #[error("the push service is temporarily unavailable ({0})")]
-    Unavailable(String),
-    /// The notification was rejected permanently. A retry will not help.
+    /// The push service is overloaded or unreachable. The request may be retried.
+    #[error("the push service is temporarily unavailable ({cause})")]
+    Unavailable { cause: String, retry_after: Option<Duration> },
+    #[error("the push service has a private address that is not allowed")]
+    Forbidden,
+    #[error(
+        "the push service rejected this server's identity ({0}). Check the node's clock, and set \
+         `push.contact` to a real email address."
+    )]
+    Unauthorized(StatusCode),
+    /// A retry will not help. This includes 413, because the payload cannot be any smaller.
     #[error("the push service rejected the notification ({0})")]
     Rejected(StatusCode),
 }
 
-/// Sends Web Push notifications to devices.
-#[derive(Clone, Debug)]
-pub struct PushClient(EgressClient);
+type Exchange = BoxFuture<'static, Result<Response<Bytes>, RequestError>>;
+
+/// Makes single Web Push requests for a [`PushSender`].
+#[derive(Clone)]
+pub struct PushClient {
+    egress: EgressClient,
+    /// Sends a request through `egress`. Tests replace it with a scripted push service.
+    transport: Arc<dyn Fn(Request<Full<Bytes>>) -> Exchange + Send + Sync>,
+}
+
+impl fmt::Debug for PushClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PushClient")
+    }
+}
 
 impl PushClient {
     /// Creates a client that sends its requests through `egress`.
     pub fn new(egress: EgressClient) -> Self {
-        Self(egress)
+        let shared = egress.clone();
+        let transport = Arc::new(move |request: Request<Full<Bytes>>| -> Exchange {
+            let egress = shared.clone();
+            Box::pin(async move { egress.send(request, REQUEST_LIMITS).await })
+        });
+        Self { egress, transport }
     }
 
     /// Returns `true` if the egress policy allows the endpoint, as far as can be checked without a
     /// DNS lookup.
     pub fn is_allowed(&self, subscription: &PushSubscription) -> bool {
-        subscription.endpoint.parse().is_ok_and(|uri| self.0.is_allowed(&uri))
+        subscription.endpoint.parse().is_ok_and(|uri| self.egress.is_allowed(&uri))
     }
 
-    /// Sends a wake-up notification to a device.
-    ///
-    /// `now` is in seconds since the Unix epoch. `contact` is the operator's `mailto:` or `https:`
-    /// URL. Some push services, such as Apple's, require it.
-    ///
-    /// # Errors
-    /// Returns [`PushError::Gone`] if the subscription is no longer valid,
-    /// [`PushError::Unavailable`] for temporary failures, and [`PushError::Rejected`] for permanent
-    /// ones.
-    pub async fn send(
+    /// Makes one request to the push service. `now` is in seconds since the Unix epoch.
+    async fn send(
         &self,
         subscription: &PushSubscription,
+        notification: Notification,
         vapid_key: &VapidKey,
         contact: Option<&str>,
         now: u64,
@@ -179,32 +232,57 @@ impl PushClient {
         let authorization = vapid_key.authorization_header(&uri, contact, now);
         let authorization =
             HeaderValue::from_str(&authorization).expect("Base64 is a valid header value");
+        let ttl = notification.expires_at.saturating_duration_since(Instant::now());
+        // Apple accepts only topics that are valid Base64, so a length of 4n + 1 is not allowed.
+        let topic = match notification.topic {
+            Topic::Message => "waiting",
+            Topic::Call => "call",
+        };
         let request = Request::builder()
             .method(Method::POST)
             .uri(uri)
             .header(header::AUTHORIZATION, authorization)
             .header(header::CONTENT_ENCODING, "aes128gcm")
             .header(header::CONTENT_TYPE, "application/octet-stream")
-            .header("ttl", TTL)
+            .header("ttl", ttl.as_millis().div_ceil(1000).to_string())
+            // Messages need this urgency too. Android holds back all others while a phone sleeps.
             .header("urgency", "high")
-            // Notifications with the same topic replace each other, so an offline phone gets only
-            // one.
-            .header("topic", "waiting")
+            .header("topic", topic)
             .body(Full::from(payload))
             .expect("all parts of the request were validated");
-        match self.0.send(request, REQUEST_LIMITS).await {
-            Err(RequestError::Forbidden) => Err(PushError::Rejected(StatusCode::FORBIDDEN)),
-            Err(error) => Err(PushError::Unavailable(error.to_string())),
-            Ok(response) => match response.status() {
-                status if status.is_success() => Ok(()),
-                StatusCode::NOT_FOUND | StatusCode::GONE => Err(PushError::Gone),
-                status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                    Err(PushError::Unavailable(status.to_string()))
-                }
-                status => Err(PushError::Rejected(status)),
-            },
+        match (self.transport)(request).await {
+            Ok(response) => check_response(&response, now),
+            Err(RequestError::Forbidden) => Err(PushError::Forbidden),
+            Err(error) => {
+                Err(PushError::Unavailable { cause: error.to_string(), retry_after: None })
+            }
         }
     }
+}
+
+fn check_response(response: &Response<Bytes>, now: u64) -> Result<(), PushError> {
+    let status = response.status();
+    match status.as_u16() {
+        200..=299 => Ok(()),
+        404 | 410 => Err(PushError::Gone),
+        401 | 403 => Err(PushError::Unauthorized(status)),
+        408 | 429 | 500..=599 => Err(PushError::Unavailable {
+            cause: status.to_string(),
+            retry_after: retry_after(response, now),
+        }),
+        _ => Err(PushError::Rejected(status)),
+    }
+}
+
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3). The
+/// result is at most [`MESSAGE_TTL`].
+fn retry_after(response: &Response<Bytes>, now: u64) -> Option<Duration> {
+    let value = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?;
+    let seconds = value.parse().ok().or_else(|| {
+        let date = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
+        date.as_secs().checked_sub(now)
+    })?;
+    Some(Duration::from_secs(seconds).min(MESSAGE_TTL))
 }
 
 #[cfg(test)]

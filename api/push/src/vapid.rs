@@ -1,10 +1,13 @@
 //! VAPID (RFC 8292): the key and tokens that identify this server to push services.
 
+use std::collections::HashMap;
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cluster_api::entities::{
     ChangeError, Entities, EntityError, EntityId, EntityKind, Row, TxnError,
 };
 use http::Uri;
+use parking_lot::Mutex;
 use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
@@ -19,9 +22,21 @@ use tokio::time::Instant;
 pub const VAPID_KEY: EntityKind = EntityKind(10);
 /// Lifetime of a VAPID token. RFC 8292 allows at most 24 hours.
 const TOKEN_TTL_SECS: u64 = 12 * 60 * 60;
+/// Time for which a token is reused, so that push services can cache its verification (RFC 8292,
+/// section 5). The rest of its lifetime allows for clocks that differ.
+const TOKEN_REUSE_SECS: u64 = TOKEN_TTL_SECS / 2;
+/// Capacity of the token cache. Most devices use one of a few push services. A full cache is
+/// cleared.
+const MAX_CACHED_TOKENS: usize = 1024;
 
 /// The P-256 key pair that identifies the cluster to push services.
-pub struct VapidKey(EcdsaKeyPair);
+pub struct VapidKey {
+    pair: EcdsaKeyPair,
+    /// The signed tokens by audience and contact, each with the time at which it was signed.
+    tokens: Mutex<HashMap<TokenKey, (u64, String)>>,
+}
+
+type TokenKey = (String, Option<String>);
 
 impl std::fmt::Debug for VapidKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -52,13 +67,19 @@ impl VapidKey {
 
     fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
         let rng = SystemRandom::new();
-        EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &rng).ok().map(Self)
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &rng).ok()?;
+        Some(Self { pair, tokens: Mutex::default() })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn generate() -> Self {
+        Self::from_pkcs8(&KeyRow::generate().0).unwrap()
     }
 
     /// Returns the public key that clients subscribe with (`applicationServerKey`), as an
     /// uncompressed point in URL-safe Base64.
     pub fn public_key(&self) -> String {
-        URL_SAFE_NO_PAD.encode(self.0.public_key())
+        URL_SAFE_NO_PAD.encode(self.pair.public_key())
     }
 
     /// Returns the `Authorization` header value for a request to `endpoint`.
@@ -68,18 +89,42 @@ impl VapidKey {
         contact: Option<&str>,
         now: u64,
     ) -> String {
-        let host = endpoint.authority().map_or("", |authority| authority.as_str());
-        let audience = format!("{}://{host}", endpoint.scheme_str().unwrap_or("https"));
+        let key = (origin(endpoint), contact.map(str::to_owned));
+        let mut tokens = self.tokens.lock();
+        if let Some((signed_at, header)) = tokens.get(&key)
+            && (*signed_at..signed_at + TOKEN_REUSE_SECS).contains(&now)
+        {
+            return header.clone();
+        }
+        if tokens.len() >= MAX_CACHED_TOKENS {
+            tokens.clear();
+        }
+        let header = self.sign(&key.0, contact, now);
+        tokens.insert(key, (now, header.clone()));
+        header
+    }
+
+    fn sign(&self, audience: &str, contact: Option<&str>, now: u64) -> String {
         let mut claims = json!({ "aud": audience, "exp": now + TOKEN_TTL_SECS });
         if let Some(contact) = contact {
             claims["sub"] = contact.into();
         }
         let header = URL_SAFE_NO_PAD.encode(r#"{"typ":"JWT","alg":"ES256"}"#);
         let signing_input = format!("{header}.{}", URL_SAFE_NO_PAD.encode(claims.to_string()));
-        let signature = self.0.sign(&SystemRandom::new(), signing_input.as_bytes());
+        let signature = self.pair.sign(&SystemRandom::new(), signing_input.as_bytes());
         let signature = signature.expect("the operating system provides random bytes");
         let signature = URL_SAFE_NO_PAD.encode(signature);
         format!("vapid t={signing_input}.{signature}, k={}", self.public_key())
+    }
+}
+
+/// Serializes the origin of a URL as RFC 6454 does: in lowercase, and without a default port.
+fn origin(endpoint: &Uri) -> String {
+    let scheme = endpoint.scheme_str().unwrap_or("https");
+    let host = endpoint.host().unwrap_or_default().to_ascii_lowercase();
+    match (scheme, endpoint.port_u16()) {
+        (_, None) | ("https", Some(443)) | ("http", Some(80)) => format!("{scheme}://{host}"),
+        (_, Some(port)) => format!("{scheme}://{host}:{port}"),
     }
 }
 
@@ -99,7 +144,7 @@ mod tests {
 
     #[test]
     fn vapid_token_has_valid_signature_and_claims() {
-        let vapid_key = VapidKey::from_pkcs8(&KeyRow::generate().0).unwrap();
+        let vapid_key = VapidKey::generate();
         let endpoint = "https://push.example:8443/a/b?c".parse().unwrap();
         let authorization =
             vapid_key.authorization_header(&endpoint, Some("mailto:me@example.org"), 1_000);
@@ -114,5 +159,18 @@ mod tests {
         let expected = json!({"aud": "https://push.example:8443", "exp": 44_200, "sub": "mailto:me@example.org"});
         assert_eq!(claims, expected);
         assert!(VapidKey::from_pkcs8(b"something else").is_none());
+    }
+
+    #[test]
+    fn token_is_reused_for_one_origin_until_half_of_its_lifetime() {
+        let vapid_key = VapidKey::generate();
+        let token =
+            |url: &str, now| vapid_key.authorization_header(&url.parse().unwrap(), None, now);
+        let first = token("https://push.example/a", 1_000);
+        assert_eq!(token("https://PUSH.example:443/b", 999 + TOKEN_REUSE_SECS), first);
+        assert_ne!(token("https://other.example/a", 1_000), first);
+        let renewed = token("https://push.example/a", 1_000 + TOKEN_REUSE_SECS);
+        assert_ne!(renewed, first);
+        assert_ne!(token("https://push.example/a", 0), renewed, "the clock was set back");
     }
 }

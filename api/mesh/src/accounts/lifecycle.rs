@@ -97,6 +97,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     plans::members::remove_all(txn)?;
     webhooks::retry_and_disable::remove_all(txn)?;
     txn.delete(push::SUBSCRIPTION_KEY);
+    txn.delete(push::RETRY_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
     // Delete everything except two values: the quota usage, and the sequence number of the last
     // message change. If the user signs in again, the new account continues with these values.

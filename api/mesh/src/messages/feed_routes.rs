@@ -8,7 +8,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use heliograph_cluster_api::entities::{EntityWatch, Transaction};
+use heliograph_cluster_api::entities::{EntityWatch, Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
@@ -31,6 +31,7 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::{account::account_entity, message::MessageRow},
+    push,
     request::{NodePath, invalid_field},
 };
 
@@ -288,12 +289,18 @@ async fn wait_for_changes(
     poll: &LongPoll,
 ) -> Result<MessagePage, Problem> {
     loop {
-        let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
-            true => Ok(None),
-            false => send_and_receive::list_changes(txn, after, PAGE_SIZE).map(Some),
+        let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+            if revocation::is_revoked(txn, token)? {
+                return Ok(None);
+            }
+            let messages = send_and_receive::list_changes(txn, after, PAGE_SIZE)?;
+            Ok(Some((messages, push::is_retrying(txn)?)))
         };
-        let messages = cluster.read(&account_entity(&token.account), read).await?;
-        let messages = messages.ok_or(codes::SESSION_INVALID)?;
+        let page = cluster.read(&account_entity(&token.account), read).await?;
+        let (messages, is_push_retrying) = page.ok_or(codes::SESSION_INVALID)?;
+        if is_push_retrying {
+            push::cancel_retries(cluster, &token.account).await;
+        }
         let is_done = !messages.is_empty()
             || tokio::select! {
                 () = watch.changed() => false,

@@ -1,12 +1,12 @@
 //! Handlers for `/api/v1/push`, and delivery of push notifications.
 //!
-//! A device registers a Web Push endpoint, which is used to wake it when a message is waiting.
+//! A device registers a Web Push endpoint, which is used to wake it for a message or a call.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    Cluster, ContactChange, Env, Feature, Relay,
+    Cluster, ContactChange, Feature, Relay, WakeReason, WakeUp,
     entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,
 };
@@ -14,13 +14,13 @@ use heliograph_mosa_wire::devices::{
     self, BrowserSubscription, DevicePushStatus, PushChanged, PushEndpoint, PushKeys,
 };
 use heliograph_push::{
-    EgressClient, EgressPolicy, InvalidSubscription, PushClient, PushError, PushSubscription,
-    VapidKey,
+    EgressClient, EgressPolicy, InvalidSubscription, Notification, PushClient, PushSender,
+    PushSubscription, Recipient, VapidKey,
 };
 use heliograph_server::{Json, Problem};
 use heliograph_tasks::Supervisor;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
 use crate::{
     codes,
@@ -35,11 +35,6 @@ use crate::{
 
 /// Entity kind of a device's push subscription, which is stored separately from its mailbox.
 pub(crate) const PUSH_SUBSCRIPTION_KIND: EntityKind = EntityKind(9);
-/// Maximum number of push notifications sent concurrently.
-const MAX_CONCURRENT_PUSHES: usize = 128;
-/// Delays between retries while a push service is unavailable.
-const RETRY_BACKOFFS: [Duration; 3] =
-    [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(5 * 60)];
 
 impl Row for SubscriptionRow {}
 /// Row that stores a device's push subscription.
@@ -54,12 +49,9 @@ fn subscription_entity(device: &DeviceId) -> EntityId {
 pub(crate) struct PushService {
     relay: Arc<dyn Relay>,
     entities: Entities,
-    env: Env,
     timeout: RequestTimeout,
-    client: PushClient,
-    contact: Option<String>,
+    sender: PushSender,
     vapid_key: OnceCell<VapidKey>,
-    permits: Semaphore,
     contacts: Arc<ContactService>,
 }
 
@@ -72,12 +64,13 @@ impl PushService {
         Self {
             relay: Arc::clone(&cluster.relay),
             entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            client: push_client(&config.push),
-            contact: config.push.contact.clone(),
+            sender: PushSender::new(
+                push_client(&config.push),
+                cluster.env.clone(),
+                config.push.contact.clone(),
+            ),
             vapid_key: OnceCell::new(),
-            permits: Semaphore::new(MAX_CONCURRENT_PUSHES),
             contacts: Arc::clone(contacts),
         }
     }
@@ -96,89 +89,93 @@ impl PushService {
         }
     }
 
-    pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
-        self.relay
-            .update_contacts(
-                device,
-                ContactChange::SetPushEnabled(false),
-                None,
-                self.timeout.deadline(),
-            )
-            .await?;
-        let delete_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+    async fn subscription(&self, device: &DeviceId) -> Result<Option<PushSubscription>, Problem> {
+        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
+        let stored =
+            self.entities.read(&subscription_entity(device), self.timeout.deadline(), read).await?;
+        Ok(stored.map(|SubscriptionRow(subscription)| subscription))
+    }
+
+    async fn set_enabled(&self, device: &DeviceId, is_enabled: bool) -> Result<(), Problem> {
+        let change = ContactChange::SetPushEnabled(is_enabled);
+        Ok(self.relay.update_contacts(device, change, None, self.timeout.deadline()).await?)
+    }
+
+    /// Deletes the device's subscription. If `only` is set, keeps any other subscription. Returns
+    /// `false` if a subscription was kept.
+    async fn delete(
+        &self,
+        device: &DeviceId,
+        only: Option<&PushSubscription>,
+    ) -> Result<bool, Problem> {
+        let delete = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
+            if let Some(only) = only
+                && txn.get::<SubscriptionRow>("")?.is_some_and(|stored| stored.0 != *only)
+            {
+                return Ok(false);
+            }
             txn.delete("");
-            Ok(())
+            Ok(true)
         };
-        let idempotency_key = self.entities.new_idempotency_key();
-        Ok(self
-            .entities
-            .transact(
-                &subscription_entity(device),
-                idempotency_key,
-                self.timeout.deadline(),
-                delete_op,
-            )
-            .await?)
+        let (entity, key) = (subscription_entity(device), self.entities.new_idempotency_key());
+        Ok(self.entities.transact(&entity, key, self.timeout.deadline(), delete).await?)
+    }
+
+    pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
+        self.set_enabled(device, false).await?;
+        self.delete(device, None).await.map(drop)
     }
 
     /// Sends a push notification to each device that this node is asked to wake. Never returns.
     pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
         loop {
-            let device = self.relay.next_device_to_wake().await.device;
-            if !self.relay.client_policy().push_enabled {
-                continue;
-            }
-            let notifier = Arc::clone(&self);
-            tasks.spawn("mosa-push", async move { notifier.notify_with_retries(&device).await });
+            let wake_up = self.relay.next_device_to_wake().await;
+            let notification = match wake_up.reason {
+                WakeReason::Message => Notification::message(),
+                WakeReason::Call { expires_at } => Notification::call(expires_at),
+            };
+            let phone = SleepingDevice { service: Arc::clone(&self), wake_up };
+            tasks.spawn("mosa-push", async move {
+                let id = phone.wake_up.device.as_str();
+                phone.service.sender.notify(id, &phone, notification).await;
+            });
         }
     }
+}
 
-    async fn notify_with_retries(&self, device: &DeviceId) {
-        for backoff in [Duration::ZERO].into_iter().chain(RETRY_BACKOFFS) {
-            // Wait for the retry delay before acquiring a concurrency permit, so that a waiting
-            // retry does not block other push notifications.
-            tokio::time::sleep(backoff).await;
-            let Ok(_permit) = self.permits.acquire().await else { return };
-            match self.try_notify(device).await {
-                Ok(true) => return,
-                Ok(false) => {}
-                // Only log a cluster error and continue with the next attempt. While the cluster is
-                // unavailable, a woken device could not fetch its messages anyway.
-                Err(problem) => {
-                    tracing::debug!(
-                        code = problem.code().as_str(),
-                        "failed to send push notification"
-                    );
-                }
-            }
-        }
+/// A device that this node is asked to wake.
+struct SleepingDevice {
+    service: Arc<PushService>,
+    wake_up: WakeUp,
+}
+
+impl Recipient for SleepingDevice {
+    type Error = Problem;
+
+    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
+        self.service.vapid_key().await
     }
 
-    /// Makes one attempt to send a push notification. Returns `false` if it should be retried.
-    async fn try_notify(&self, device: &DeviceId) -> Result<bool, Problem> {
-        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
-        let stored =
-            self.entities.read(&subscription_entity(device), self.timeout.deadline(), read).await?;
-        let Some(SubscriptionRow(subscription)) = stored else { return Ok(true) };
-        let vapid_key = self.vapid_key().await?;
-        match self
-            .client
-            .send(
-                &subscription,
-                vapid_key,
-                self.contact.as_deref(),
-                self.env.clock.wall_ms() / 1000,
-            )
-            .await
-        {
-            Ok(()) => Ok(true),
-            Err(PushError::Gone) => self.disable_push(device).await.map(|()| true),
-            Err(error @ PushError::Rejected(_)) => {
-                tracing::info!(%error, "push service rejected the notification");
-                Ok(true)
-            }
-            Err(_) => Ok(false),
+    async fn subscription(&self) -> Result<Option<PushSubscription>, Problem> {
+        let relay = &self.service.relay;
+        if !relay.client_policy().push_enabled || !relay.is_wake_up_needed(&self.wake_up) {
+            return Ok(None);
         }
+        self.service.subscription(&self.wake_up.device).await
+    }
+
+    async fn remove(&self, gone: &PushSubscription) -> Result<(), Problem> {
+        let (service, device) = (&self.service, &self.wake_up.device);
+        if !service.delete(device, Some(gone)).await? {
+            return Ok(());
+        }
+        let disabled = service.set_enabled(device, false).await;
+        // The mailbox's flag is stored apart from the subscription. If the device has subscribed
+        // again in the meantime, the line above may have overwritten the flag that the device set.
+        if !matches!(service.subscription(device).await, Ok(None)) {
+            service.set_enabled(device, true).await?;
+        }
+        disabled
     }
 }
 
@@ -198,23 +195,18 @@ pub(crate) async fn get_push_key(
     let device = caller.device;
     service.require_push_enabled()?;
     let push_key = service.vapid_key().await?.public_key();
-    let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
-    let mut stored = service
-        .entities
-        .read(&subscription_entity(&device), service.timeout.deadline(), read)
-        .await?;
+    let mut stored = service.subscription(&device).await?;
     if stored.is_some() && service.entities.has_feature(Feature::OwnerChangeReset) {
         // The stored push subscription may belong to a previous owner of this device id. Such a
         // subscription is no longer used, so do not return it.
         let info = service.relay.device(&device, service.timeout.deadline()).await?;
         stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
     }
-    let endpoint =
-        stored.as_ref().map(|SubscriptionRow(subscription)| subscription.endpoint().to_owned());
+    let endpoint = stored.as_ref().map(|subscription| subscription.endpoint().to_owned());
     Ok(Json(DevicePushStatus { push_key, endpoint }))
 }
 
-/// Subscribe to push notifications for new messages.
+/// Subscribe to push notifications for new messages and calls.
 #[utoipa::path(
     put, path = "/api/v1/push", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -230,7 +222,7 @@ pub(crate) async fn set_push(
 ) -> Result<Json<PushChanged>, Problem> {
     service.require_push_enabled()?;
     let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
-    if !service.client.is_allowed(&subscription) {
+    if !service.sender.is_allowed(&subscription) {
         let detail = "must be an https:// URL on the public Internet";
         return Err(validation_problem(field_error("endpoint", "invalid", detail)));
     }

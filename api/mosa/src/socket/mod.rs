@@ -7,6 +7,7 @@ mod handshake;
 mod msgpack;
 mod send_queue;
 mod shared;
+mod signals;
 pub(crate) mod sse;
 
 use std::sync::Arc;

@@ -1,17 +1,19 @@
 //! Tests for Web Push notifications, which wake offline devices.
 
+use std::sync::atomic::Ordering;
+
 use heliograph_server::Subnet;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
 };
 
 use super::support::{
     TestServer,
     http::{Request, Response, get, post, request},
     test_config, with_timeout,
-    ws::WsClient,
+    ws::{WsClient, WsEvent},
 };
 
 /// A browser's P-256 public key. The key and `SECRET` are from RFC 8291, appendix A.
@@ -35,6 +37,13 @@ impl FakePushService {
 
     /// Responds to the next request with `status_line` and returns the request's head and body.
     async fn serve_one(&self, status_line: &str) -> (String, Vec<u8>) {
+        let (stream, head, body) = self.accept().await;
+        respond(stream, status_line).await;
+        (head, body)
+    }
+
+    /// Reads the next request, and returns its connection, head and body.
+    async fn accept(&self) -> (TcpStream, String, Vec<u8>) {
         with_timeout(async {
             let (mut stream, _) = self.0.accept().await.unwrap();
             let mut received = Vec::new();
@@ -48,13 +57,20 @@ impl FakePushService {
             let length = length.lines().next().unwrap().parse().unwrap();
             let mut body = vec![0; length];
             stream.read_exact(&mut body).await.unwrap();
-            let status_line =
-                format!("HTTP/1.1 {status_line}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-            stream.write_all(status_line.as_bytes()).await.unwrap();
-            (head, body)
+            (stream, head, body)
         })
         .await
     }
+}
+
+async fn respond(mut stream: TcpStream, status_line: &str) {
+    let head = format!("HTTP/1.1 {status_line}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+}
+
+/// Returns the `TTL` header of a request, in seconds.
+fn ttl(head: &str) -> u32 {
+    head.lines().find_map(|line| line.strip_prefix("ttl: ")).unwrap().parse().unwrap()
 }
 
 async fn send_as(server: &TestServer, device: &str, request: Request) -> Response {
@@ -88,7 +104,8 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     service.serve_one("429 Too Many Requests").await;
     let (head, body) = service.serve_one("201 Created").await;
     assert!(head.starts_with("post /wake/me http/1.1\r\n"), "{head}");
-    for expected in ["ttl: 86400", "urgency: high", "content-encoding: aes128gcm", "k="] {
+    assert!((86_000..86_400).contains(&ttl(&head)), "a retry should have the remaining TTL");
+    for expected in ["topic: waiting", "urgency: high", "content-encoding: aes128gcm", "k="] {
         assert!(head.contains(expected), "{head}");
     }
     assert!(
@@ -113,6 +130,49 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     assert!(server.relay.is_push_enabled("bob"));
     assert_eq!(send_as(&server, "bob", request("DELETE", "/api/v1/push")).await.status, 200);
     assert!(!server.relay.is_push_enabled("bob"));
+}
+
+#[tokio::test]
+async fn late_410_for_old_subscription_keeps_and_notifies_the_new_one() {
+    let (service, server) = FakePushService::start().await;
+    let subscription = |endpoint| json!({"endpoint": endpoint, "p256dh": KEY, "auth": SECRET});
+    put_subscription(&server, &subscription(service.endpoint())).await;
+    send(&server, "m1").await;
+    let (old_request, ..) = service.accept().await;
+    put_subscription(&server, &subscription(format!("{}/again", service.endpoint()))).await;
+    respond(old_request, "410 Gone").await;
+    let (head, _) = service.serve_one("201 Created").await;
+    assert!(head.starts_with("post /wake/me/again "), "{head}");
+    assert!(server.relay.is_push_enabled("bob"));
+}
+
+#[tokio::test]
+async fn offer_wakes_sleeping_phone_and_arrives_when_it_connects() {
+    let (service, server) = FakePushService::start().await;
+    let subscription = json!({"endpoint": service.endpoint(), "p256dh": KEY, "auth": SECRET});
+    put_subscription(&server, &subscription).await;
+    server.approve("bob", "alice").await;
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    for kind in ["offer", "candidate"] {
+        let signal = json!({"type": "video_signal", "recipient_id": "bob", "signal_type": kind});
+        alice.send(&signal).await;
+    }
+    alice.send(&json!({"type": "end"})).await;
+    assert_eq!(alice.next_json().await["code"], "unknown_type", "bob should not be unavailable");
+    let (head, _) = service.serve_one("201 Created").await;
+    assert!(head.contains("topic: call") && head.contains("urgency: high"), "{head}");
+    assert!((1..=45).contains(&ttl(&head)), "{head}");
+
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
+    let offer = bob.next_json().await;
+    assert_eq!((&offer["signal_type"], &offer["sender_id"]), (&json!("offer"), &json!("alice")));
+    assert!(offer["offer_expires_ms"].is_u64(), "{offer}");
+    // The Pong that the client's library sends for this Ping confirms the offer.
+    assert!(matches!(bob.next().await, WsEvent::Ping(_)));
+    assert_eq!(bob.next_json().await["signal_type"], "candidate");
+    bob.send(&json!({"type": "end"})).await;
+    let session = &server.relay.sessions("bob")[0];
+    server.relay.wait_until(|_| session.confirmed_offers.load(Ordering::SeqCst) == 1).await;
 }
 
 /// Revoking all API keys removes the push endpoint, because an attacker may have set it.

@@ -18,7 +18,7 @@ use std::{
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     Accepted, AckItem, AckPolicy, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
-    Principal, RelayError, Session,
+    Principal, RelayError, Session, SignalKind,
     model::{DeviceId, Message, MessageId, Priority},
 };
 use heliograph_mosa_wire::frames::{ControlFrame, Resume};
@@ -36,6 +36,7 @@ use super::{
     frames::{self, AuthMethod, ErrorContext},
     msgpack::send_frame,
     send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
+    signals,
 };
 use crate::{
     codes,
@@ -51,6 +52,9 @@ use crate::{
 /// Timeout for forwarding a real-time (ephemeral) frame to its recipient. After this delay, the
 /// frame's data is too old to be useful.
 const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for forwarding a call's signaling frame. A late signal is still useful, and this time
+/// covers a leader election.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a real-time (ephemeral) frame, in bytes. This is half of the space that a
 /// recipient's send queue has for such frames.
 const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
@@ -164,6 +168,8 @@ pub(super) struct ConnectionActor {
     ack_mode: AckPolicy,
     authenticated_at: Instant,
     unacknowledged: Unacknowledged,
+    /// The nonce of the unanswered WebSocket Ping that follows a call offer.
+    offer_ping: Option<u64>,
     /// Priority and sequence number of each message that is in the send buffer but not yet written
     /// to the socket.
     unwritten: Vec<(Priority, u64)>,
@@ -224,6 +230,7 @@ impl ConnectionActor {
             ack_mode,
             authenticated_at: Instant::now(),
             unacknowledged: Unacknowledged::default(),
+            offer_ping: None,
             unwritten: Vec::new(),
             in_flight: None,
             reservation,
@@ -331,7 +338,8 @@ impl ConnectionActor {
         }
         let result = match kind.as_deref() {
             Some("message") => self.on_message(object, out, cx),
-            Some("audio_stream" | "video_signal") => self.on_ephemeral(object, out, cx),
+            Some("audio_stream") => self.on_ephemeral(object, None, out, cx),
+            Some("video_signal") => self.on_ephemeral(object, Some(signals::kind(object)), out, cx),
             Some("ack") => self.on_ack(object),
             Some("attach") => self.on_attach(object, out, cx),
             Some("detach") => {
@@ -397,9 +405,11 @@ impl ConnectionActor {
         Ok(())
     }
 
+    /// Forwards a real-time frame. `signal` is `None` for audio.
     fn on_ephemeral(
         &mut self,
         object: &JsonObject<'_>,
+        signal: Option<SignalKind>,
         out: &mut SendBuffer,
         cx: &mut Context<'_>,
     ) -> Result<(), Problem> {
@@ -417,26 +427,27 @@ impl ConnectionActor {
             };
         }
         let sender = attached_sender.as_ref().unwrap_or(&self.principal.device);
+        let mut payload = frames::ephemeral(object, sender);
+        if signal == Some(SignalKind::Offer) {
+            payload = signals::with_expiry(&payload, self.service.env.clock.wall_ms());
+        }
         let frame = EphemeralFrame {
             sender: sender.clone(),
             recipient: recipient.clone(),
-            payload: frames::ephemeral(object, sender).into(),
+            payload: payload.into(),
         };
         if frame.payload.len() > MAX_EPHEMERAL_FRAME_BYTES {
             return Err(codes::CONTENT_TOO_LARGE.into());
         }
         let relay = Arc::clone(&self.service.relay);
-        let deadline = Instant::now() + EPHEMERAL_TIMEOUT;
+        let now = Instant::now();
         let bytes = self.reserve_memory(frame.payload.len())?;
         let future = Box::pin(async move {
-            (
-                Completion::Ephemeral(
-                    attached_sender,
-                    recipient,
-                    relay.send_ephemeral(frame, deadline).await,
-                ),
-                bytes,
-            )
+            let sent = match signal {
+                Some(kind) => relay.send_call_signal(frame, kind, now + SIGNAL_TIMEOUT),
+                None => relay.send_ephemeral(frame, now + EPHEMERAL_TIMEOUT),
+            };
+            (Completion::Ephemeral(attached_sender, recipient, sent.await), bytes)
         });
         self.start_request(future, out, cx);
         Ok(())
@@ -615,7 +626,14 @@ impl ConnectionActor {
                 let frame = frames::skipped(priority, from, to, reason, device);
                 send_frame(out, self.is_msgpack, &frame);
             }
-            ConnectionMessage::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
+            ConnectionMessage::Ephemeral(frame) => {
+                send_frame(out, self.is_msgpack, &frame);
+                // As with messages, a Pong confirms an offer only for a client that sends no
+                // acknowledgements. Other clients confirm an offer by replying to the caller.
+                if self.ack_mode == AckPolicy::Pong && signals::is_offer(&frame) {
+                    self.offer_ping = Some(out.push_ping());
+                }
+            }
         }
     }
 
@@ -673,6 +691,9 @@ impl ConnectionActor {
     /// Handles a WebSocket Pong, which confirms that the client has received all messages sent
     /// before the matching Ping.
     pub(super) fn on_pong(&mut self, nonce: u64) {
+        if self.offer_ping.take_if(|ping| nonce.wrapping_sub(*ping) <= u64::MAX / 2).is_some() {
+            self.session.confirm_call_offer();
+        }
         let unacked = &mut self.unacknowledged;
         let is_confirmed = |ping: &&AckPing| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
         let confirmed = unacked.pings.iter().take_while(is_confirmed).count();

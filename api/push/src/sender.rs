@@ -1,0 +1,213 @@
+//! Sends a notification until the push service accepts it, it expires, or it is no longer needed.
+
+use std::{collections::HashMap, time::Duration};
+
+use heliograph_cluster_api::Env;
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::Instant,
+};
+
+use crate::{Notification, PushClient, PushError, PushSubscription, Topic, VapidKey};
+
+/// Delay before the first retry. It is short, so that a call gets several attempts.
+const FIRST_BACKOFF: Duration = Duration::from_secs(2);
+/// Factor by which the delay grows with each retry.
+const BACKOFF_FACTOR: u32 = 3;
+/// Maximum delay between retries. An endpoint that always fails gets about 30 requests in a day.
+const MAX_BACKOFF: Duration = Duration::from_secs(60 * 60);
+/// Maximum number of concurrent attempts for messages. Calls do not wait in this queue.
+const MAX_CONCURRENT_MESSAGES: usize = 64;
+/// Number of unfinished notifications above which failed ones are not retried. Endpoints that
+/// always fail therefore cannot take the space that first attempts need.
+const MAX_RETRYING: usize = 32_768;
+/// Maximum number of unfinished notifications. Further notifications are dropped.
+const MAX_PENDING: usize = 2 * MAX_RETRYING;
+
+/// The stored state of the device or account that a notification is for.
+pub trait Recipient: Sync {
+    /// A temporary failure to access the stored state.
+    type Error: Send;
+
+    /// Returns the key with which the recipient has subscribed.
+    fn vapid_key(&self) -> impl Future<Output = Result<&VapidKey, Self::Error>> + Send;
+
+    /// Returns the current subscription. Returns `None` if there is none, or if the notification is
+    /// no longer needed. Called before each attempt.
+    fn subscription(
+        &self,
+    ) -> impl Future<Output = Result<Option<PushSubscription>, Self::Error>> + Send;
+
+    /// Deletes the subscription `gone`, unless the recipient has replaced it in the meantime.
+    fn remove(
+        &self,
+        gone: &PushSubscription,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Called before the sender waits for a retry.
+    fn before_retry(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+}
+
+/// Sends notifications with retries. It keeps at most one notification per recipient and topic.
+#[derive(Debug)]
+pub struct PushSender {
+    client: PushClient,
+    env: Env,
+    contact: Option<String>,
+    message_permits: Semaphore,
+    /// The unfinished notifications. Dropping an entry ends the notification's retries.
+    pending: Mutex<HashMap<(String, Topic), watch::Sender<()>>>,
+    /// The time until which a push service has asked not to be called, by the endpoint's hash.
+    ///
+    /// The pause does not apply to the whole service. Otherwise one user who exhausts the rate
+    /// limit of their own endpoint would delay the notifications of all users.
+    pauses: Mutex<HashMap<Vec<u8>, Instant>>,
+}
+
+/// A notification's entry in the table of unfinished notifications.
+struct PendingEntry<'a> {
+    sender: &'a PushSender,
+    key: (String, Topic),
+    replaced: watch::Receiver<()>,
+}
+
+impl Drop for PendingEntry<'_> {
+    fn drop(&mut self) {
+        let mut pending = self.sender.pending.lock();
+        let is_replaced = self.replaced.has_changed().is_err();
+        if !is_replaced {
+            pending.remove(&self.key);
+        }
+    }
+}
+
+enum Attempt {
+    Finished,
+    /// The attempt may be repeated, but not before this time.
+    RetryAt(Instant),
+}
+
+impl PushSender {
+    /// Creates a sender. `contact` is the operator's `mailto:` or `https:` URL. Some push services,
+    /// such as Apple's, require it.
+    pub fn new(client: PushClient, env: Env, contact: Option<String>) -> Self {
+        Self {
+            client,
+            env,
+            contact,
+            message_permits: Semaphore::new(MAX_CONCURRENT_MESSAGES),
+            pending: Mutex::default(),
+            pauses: Mutex::default(),
+        }
+    }
+
+    /// See [`PushClient::is_allowed`].
+    pub fn is_allowed(&self, subscription: &PushSubscription) -> bool {
+        self.client.is_allowed(subscription)
+    }
+
+    /// Sends a notification, and retries after temporary failures until the notification expires.
+    /// A later notification with the same `recipient_id` and topic ends the retries.
+    pub async fn notify(
+        &self,
+        recipient_id: &str,
+        recipient: &impl Recipient,
+        notification: Notification,
+    ) {
+        let Some(mut entry) = self.register((recipient_id.to_owned(), notification.topic)) else {
+            return;
+        };
+        let mut backoff = FIRST_BACKOFF;
+        loop {
+            let earliest = match self.attempt(recipient, notification).await {
+                Ok(Attempt::Finished) => return,
+                Ok(Attempt::RetryAt(earliest)) => earliest,
+                // The cluster is unavailable, so a woken device could not fetch anything yet.
+                Err(_) => Instant::now(),
+            };
+            // Add up to 25%, so that the retries after an outage do not arrive all at once.
+            let jitter = backoff * (self.env.random_u64() % 256) as u32 / 1024;
+            let retry_at = earliest.max(Instant::now() + backoff) + jitter;
+            if retry_at >= notification.expires_at || self.pending.lock().len() > MAX_RETRYING {
+                return;
+            }
+            recipient.before_retry().await;
+            tokio::select! {
+                biased; // A notification that was replaced must not start another attempt.
+                _ = entry.replaced.changed() => return,
+                () = tokio::time::sleep_until(retry_at) => {}
+            }
+            backoff = (backoff * BACKOFF_FACTOR).min(MAX_BACKOFF);
+        }
+    }
+
+    fn register(&self, key: (String, Topic)) -> Option<PendingEntry<'_>> {
+        let mut pending = self.pending.lock();
+        if pending.len() >= MAX_PENDING {
+            return None;
+        }
+        let (sender, replaced) = watch::channel(());
+        pending.insert(key.clone(), sender);
+        Some(PendingEntry { sender: self, key, replaced })
+    }
+
+    async fn attempt<R: Recipient>(
+        &self,
+        recipient: &R,
+        notification: Notification,
+    ) -> Result<Attempt, R::Error> {
+        let _permit = match notification.topic {
+            Topic::Message => self.message_permits.acquire().await.ok(),
+            Topic::Call => None,
+        };
+        let Some(subscription) = recipient.subscription().await? else {
+            return Ok(Attempt::Finished);
+        };
+        let vapid_key = recipient.vapid_key().await?;
+        let endpoint = digest(&SHA256, subscription.endpoint().as_bytes()).as_ref().to_vec();
+        let now = Instant::now();
+        let paused_until = self.pauses.lock().get(&endpoint).copied();
+        if let Some(until) = paused_until.filter(|until| now < *until) {
+            return Ok(Attempt::RetryAt(until));
+        }
+        if notification.expires_at <= now {
+            return Ok(Attempt::Finished);
+        }
+        let (contact, wall_secs) = (self.contact.as_deref(), self.env.clock.wall_ms() / 1000);
+        match self.client.send(&subscription, notification, vapid_key, contact, wall_secs).await {
+            Ok(()) => Ok(Attempt::Finished),
+            Err(PushError::Gone) => {
+                recipient.remove(&subscription).await?;
+                // The next attempt notifies the newer subscription, if there is one.
+                Ok(Attempt::RetryAt(now))
+            }
+            Err(PushError::Unavailable { cause, retry_after }) => {
+                tracing::debug!(cause, "push service is unavailable");
+                let until = retry_after.map(|delay| self.pause(endpoint, delay));
+                Ok(Attempt::RetryAt(until.unwrap_or(now)))
+            }
+            Err(error) => {
+                tracing::info!(%error, "failed to send push notification");
+                Ok(Attempt::Finished)
+            }
+        }
+    }
+
+    /// Stops requests to an endpoint for `delay`, and returns the end of the pause.
+    fn pause(&self, endpoint: Vec<u8>, delay: Duration) -> Instant {
+        let (now, mut pauses) = (Instant::now(), self.pauses.lock());
+        if pauses.len() >= MAX_PENDING {
+            // Each forgotten pause costs at most one early request.
+            pauses.clear();
+        }
+        pauses.insert(endpoint, now + delay);
+        now + delay
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,207 @@
+//! Tests of the sender against a scripted push service, on a paused clock.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use heliograph_cluster_api::Clock;
+use http::{HeaderMap, Response};
+use tokio::time::sleep;
+
+use super::*;
+use crate::{EgressClient, EgressPolicy, MESSAGE_TTL};
+
+/// The wall clock's start, which is Fri, 15 Jan 2027 08:00:00 GMT.
+const START_MS: u64 = 1_800_000_000_000;
+
+struct TestClock(Instant);
+
+impl Clock for TestClock {
+    fn wall_ms(&self) -> u64 {
+        START_MS + self.0.elapsed().as_millis() as u64
+    }
+}
+
+/// A request's time in seconds since the start, its path and its headers.
+type Seen = (u64, String, HeaderMap);
+
+struct Fixture {
+    sender: PushSender,
+    key: VapidKey,
+    subscription: Mutex<Option<PushSubscription>>,
+    requests: Arc<Mutex<Vec<Seen>>>,
+}
+
+impl Fixture {
+    /// Creates a push service that takes 100 ms for each of these responses, and then repeats the
+    /// last one. A response is a status and an optional `Retry-After` value.
+    fn new(script: &[(u16, Option<&'static str>)]) -> Self {
+        let (start, script) = (Instant::now(), script.to_vec());
+        let requests = Arc::<Mutex<Vec<Seen>>>::default();
+        let log = Arc::clone(&requests);
+        let mut client = PushClient::new(EgressClient::new(EgressPolicy::new(|_| false)));
+        client.transport = Arc::new(move |request| {
+            let mut log = log.lock();
+            let (status, retry_after) = script[log.len().min(script.len() - 1)];
+            let path = request.uri().path().to_owned();
+            log.push((start.elapsed().as_secs(), path, request.headers().clone()));
+            let mut response = Response::builder().status(status);
+            if let Some(value) = retry_after {
+                response = response.header("retry-after", value);
+            }
+            Box::pin(async move {
+                sleep(Duration::from_millis(100)).await;
+                Ok(response.body(Bytes::new()).unwrap())
+            })
+        });
+        let env = Env { clock: Arc::new(TestClock(start)), ..Env::system() };
+        Self {
+            sender: PushSender::new(client, env, None),
+            key: VapidKey::generate(),
+            subscription: Mutex::new(Some(subscription("old"))),
+            requests,
+        }
+    }
+
+    async fn notify(&self, notification: Notification) {
+        self.sender.notify("bob", self, notification).await;
+    }
+
+    fn times(&self) -> Vec<u64> {
+        self.requests.lock().iter().map(|(time, ..)| *time).collect()
+    }
+
+    fn headers(&self, name: &str) -> Vec<String> {
+        let requests = self.requests.lock();
+        requests.iter().map(|(.., headers)| headers[name].to_str().unwrap().to_owned()).collect()
+    }
+}
+
+impl Recipient for Fixture {
+    type Error = ();
+
+    async fn vapid_key(&self) -> Result<&VapidKey, ()> {
+        Ok(&self.key)
+    }
+
+    async fn subscription(&self) -> Result<Option<PushSubscription>, ()> {
+        Ok(self.subscription.lock().clone())
+    }
+
+    async fn remove(&self, gone: &PushSubscription) -> Result<(), ()> {
+        self.subscription.lock().take_if(|stored| stored == gone);
+        Ok(())
+    }
+}
+
+/// Returns a subscription with the keys from RFC 8291, appendix A.
+fn subscription(path: &str) -> PushSubscription {
+    let key = "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcx\
+               aOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
+    PushSubscription::new(&format!("https://push.example/{path}"), key, "BTBZMqHH6r4Tts7J_aSIgg")
+        .unwrap()
+}
+
+fn call() -> Notification {
+    Notification::call(Instant::now() + Duration::from_secs(45))
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_has_its_own_topic_and_short_ttl() {
+    let fixture = Fixture::new(&[(201, None)]);
+    fixture.notify(Notification::message()).await;
+    fixture.notify(call()).await;
+    assert_eq!(fixture.headers("topic"), ["waiting", "call"]);
+    assert_eq!(fixture.headers("ttl"), ["86400", "45"]);
+    assert_eq!(fixture.headers("urgency"), ["high", "high"]);
+    let tokens = fixture.headers("authorization");
+    assert_eq!(tokens[0], tokens[1], "the VAPID token should be reused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn final_status_is_not_retried_and_only_404_and_410_unsubscribe() {
+    for status in [200, 201, 202, 301, 400, 401, 403, 404, 410, 413] {
+        let fixture = Fixture::new(&[(status, None)]);
+        fixture.notify(Notification::message()).await;
+        assert_eq!(fixture.times(), [0], "{status}");
+        let is_removed = fixture.subscription.lock().is_none();
+        assert_eq!(is_removed, matches!(status, 404 | 410), "{status}");
+        assert!(fixture.sender.pending.lock().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_waits_for_retry_after_in_seconds_or_as_date() {
+    for (status, value) in [(429, "120"), (503, "Fri, 15 Jan 2027 08:02:00 GMT")] {
+        let fixture = Fixture::new(&[(status, Some(value)), (201, None)]);
+        fixture.notify(Notification::message()).await;
+        assert_eq!(fixture.times(), [0, 120]);
+        assert_eq!(fixture.headers("ttl"), ["86400", "86280"]);
+    }
+    for (invalid, expected) in [("soon", 2), ("-1", 2), ("18446744073709551615", 1)] {
+        let fixture = Fixture::new(&[(429, Some(invalid)), (201, None)]);
+        fixture.notify(Notification::message()).await;
+        assert_eq!(fixture.times().len(), expected, "{invalid}");
+    }
+}
+
+/// ntfy bans a server that keeps sending after a 429:
+/// <https://github.com/binwiederhier/ntfy/issues/1844>.
+#[tokio::test(start_paused = true)]
+async fn retry_after_also_delays_later_notifications() {
+    let fixture = Fixture::new(&[(429, Some("600")), (201, None)]);
+    let later = async {
+        sleep(Duration::from_secs(60)).await;
+        fixture.notify(call()).await;
+        fixture.notify(Notification::message()).await;
+    };
+    tokio::join!(fixture.notify(Notification::message()), later);
+    assert_eq!(fixture.times(), [0, 600], "the second message should replace the first");
+}
+
+/// ntfy responds with 507 while the phone is not connected to it, which can last for hours:
+/// <https://github.com/mollyim/mollysocket/issues/46>.
+#[tokio::test(start_paused = true)]
+async fn outage_of_hours_keeps_subscription_and_notification() {
+    let mut script = vec![(507, None); 10];
+    script.push((201, None));
+    let fixture = Fixture::new(&script);
+    fixture.notify(Notification::message()).await;
+    assert_eq!(fixture.times().len(), 11);
+    assert!(fixture.times()[10] > 3 * 3600);
+    assert!(fixture.subscription.lock().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_end_with_the_ttl() {
+    let fixture = Fixture::new(&[(500, None)]);
+    fixture.notify(call()).await;
+    assert!(matches!(fixture.times()[..], [0, _, _, ..45]), "{:?}", fixture.times());
+    let fixture = Fixture::new(&[(408, None)]);
+    fixture.notify(Notification::message()).await;
+    let times = fixture.times();
+    assert!((20..=32).contains(&times.len()), "{times:?}");
+    assert!(times.iter().all(|time| *time < MESSAGE_TTL.as_secs()), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_end_when_notification_is_no_longer_needed() {
+    let fixture = Fixture::new(&[(503, None)]);
+    let fetch = async {
+        sleep(Duration::from_secs(5)).await;
+        *fixture.subscription.lock() = None;
+    };
+    tokio::join!(fixture.notify(Notification::message()), fetch);
+    assert_eq!(fixture.times(), [0, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_that_replaced_a_gone_one_is_notified() {
+    let fixture = Fixture::new(&[(410, None), (201, None)]);
+    let resubscribe = async {
+        sleep(Duration::from_millis(50)).await;
+        *fixture.subscription.lock() = Some(subscription("new"));
+    };
+    tokio::join!(fixture.notify(Notification::message()), resubscribe);
+    let paths: Vec<_> = fixture.requests.lock().iter().map(|(_, path, _)| path.clone()).collect();
+    assert_eq!(paths, ["/old", "/new"]);
+}
