@@ -1,6 +1,9 @@
 // A WebRTC video call between two demo phones. Media flows directly between the peers. Signaling is
 // encrypted and goes through the relay in `video_signal` frames, which are never stored.
 
+// Time after which an unanswered call ends. The relay holds an offer for the same time.
+const RING_TIMEOUT_MS = 45_000;
+
 export class Call extends EventTarget {
   constructor(phone, peer) {
     super();
@@ -11,10 +14,16 @@ export class Call extends EventTarget {
   }
 
   async start() {
-    if (await this.connect()) await this.sendLocalDescription();
+    if (!(await this.connect())) return;
+    this.setRingTimeout(() => {
+      this.end();
+      this.emit("unanswered");
+    });
+    await this.sendLocalDescription();
   }
 
   async answer() {
+    clearTimeout(this.ringTimer);
     if (!(await this.connect())) return;
     await this.applyRemoteDescription(this.offer);
     await this.sendLocalDescription();
@@ -22,16 +31,18 @@ export class Call extends EventTarget {
 
   async sendLocalDescription() {
     await this.connection.setLocalDescription();
-    this.sendSignal({ description: this.connection.localDescription });
+    const description = this.connection.localDescription;
+    this.sendSignal({ description }, description.type === "offer" ? "offer" : undefined);
   }
 
   async applyRemoteDescription(description) {
+    clearTimeout(this.ringTimer);
     await this.connection.setRemoteDescription(description);
     for (const candidate of this.pendingCandidates.splice(0)) await this.connection.addIceCandidate(candidate);
   }
 
   end() {
-    if (this.offer || this.connection) this.sendSignal({ end: true });
+    if (this.offer || this.connection) this.sendSignal({ end: true }, "hangup");
     this.stop();
   }
 
@@ -57,20 +68,31 @@ export class Call extends EventTarget {
   async handleSignal({ description, candidate, end }) {
     if (end) return this.stop();
     if (description?.type === "offer") {
-      this.offer = description;
+      [this.offer, this.pendingCandidates] = [description, []];
+      // The reply tells the relay that this phone is awake and needs no push notification.
+      this.sendSignal({ ringing: true });
+      // The caller's hang-up never arrives if the caller loses its connection.
+      this.setRingTimeout(() => this.stop());
       return this.emit("ringing");
     }
     if (description) return this.connection && this.applyRemoteDescription(description);
+    if (!candidate) return;
     if (this.connection?.remoteDescription) return this.connection.addIceCandidate(candidate);
     // Queue ICE candidates that arrive before the call is answered.
     this.pendingCandidates.push(candidate);
   }
 
-  sendSignal(signal) {
-    return this.phone.client.sendSignal(this.peer.id, JSON.stringify(signal));
+  sendSignal(signal, type) {
+    return this.phone.client.sendSignal(this.peer.id, JSON.stringify(signal), { type });
+  }
+
+  setRingTimeout(action) {
+    clearTimeout(this.ringTimer);
+    this.ringTimer = setTimeout(action, RING_TIMEOUT_MS);
   }
 
   stop() {
+    clearTimeout(this.ringTimer);
     this.connection?.close();
     for (const track of this.localStream?.getTracks() ?? []) track.stop();
     this.connection = this.localStream = this.offer = this.attempt = undefined;

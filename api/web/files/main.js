@@ -122,6 +122,7 @@ function initCallControls(view, phone, peer) {
     panel.hidden = true;
   };
   call.addEventListener("ringing", () => showStatus(translate("incoming_call", names), true));
+  call.addEventListener("unanswered", () => showStatus(translate("call_unanswered", names)));
   call.addEventListener("streams", ({ detail }) => {
     [remoteVideo.srcObject, localVideo.srcObject] = [detail.remote, detail.local];
     remoteVideo.hidden = localVideo.hidden = false;
@@ -279,6 +280,8 @@ async function startPhones(capabilities) {
   try {
     await Promise.all([registerPhone(alice), registerPhone(bob)]);
     await Promise.all([alice.client.addContact(bob.client.contact), bob.client.addContact(alice.client.contact)]);
+    // The relay holds an approved contact's call while the other phone reconnects.
+    await Promise.all([alice.client.approveContact(bob.id), bob.client.approveContact(alice.id)]);
   } catch (error) {
     return showFailure(error);
   }

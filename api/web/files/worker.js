@@ -47,7 +47,8 @@ addEventListener("fetch", (event) => {
 });
 // A push message has no content. It only signals that a message is waiting.
 addEventListener("push", (event) => {
-  const options = { body: page.notification, icon: "page/icon-192.png", tag: "waiting" };
+  // Without `renotify`, a notification that replaces an earlier one would make no sound.
+  const options = { body: page.notification, icon: "page/icon-192.png", tag: "waiting", renotify: true };
   event.waitUntil(registration.showNotification(page.name, options));
 });
 addEventListener("notificationclick", (event) => {

@@ -31,6 +31,11 @@ export interface SendFileOptions extends DeliveryOptions {
     uploadId?: string;
     onProgress?: files.OnProgress;
 }
+/** Options for {@link Client.sendSignal}. */
+export interface SignalOptions {
+    /** Marks the signal that starts or ends a call. The relay can read this value. */
+    type?: "offer" | "hangup";
+}
 /** One device's client for a Heliograph cluster. */
 export declare class Client {
     #private;
@@ -51,6 +56,11 @@ export declare class Client {
      * Throws `contact_conflict` if the store has a different key for the device.
      */
     addContact(link: string): Promise<string>;
+    /**
+     * Tells the relay that this device trusts another device. That device's calls can then wake this
+     * device, and that device may learn whether this device is online.
+     */
+    approveContact(deviceId: string): Promise<void>;
     /** Removes a contact from the store. Messages from that device then become unreadable. */
     removeContact(deviceId: string): Promise<void>;
     /**
@@ -91,9 +101,11 @@ export declare class Client {
      * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
      *
      * The relay does not store signals, so they arrive only if both devices are running
-     * `messages()`. Returns `false` if this device has no open WebSocket.
+     * `messages()`. The exception is an offer to a device that has approved this device: the relay
+     * holds the offer and the later signals for 45 s, until either device hangs up or the recipient
+     * replies. Returns `false` if this device has no open WebSocket.
      */
-    sendSignal(to: string, content: string | Uint8Array): Promise<boolean>;
+    sendSignal(to: string, content: string | Uint8Array, options?: SignalOptions): Promise<boolean>;
     /** Returns the STUN and TURN servers that the relay's operator provides for WebRTC calls. */
     iceServers(): Promise<{
         urls: string | string[];

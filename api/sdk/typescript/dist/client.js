@@ -70,6 +70,15 @@ export class Client {
         }
         return contact.deviceId;
     }
+    /**
+     * Tells the relay that this device trusts another device. That device's calls can then wake this
+     * device, and that device may learn whether this device is online.
+     */
+    async approveContact(deviceId) {
+        checkId("device id", deviceId);
+        const path = `/api/v1/contacts/${encodeURIComponent(deviceId)}`;
+        await this.#relay.json({ method: "PUT", path, body: { state: "approved" } });
+    }
     /** Removes a contact from the store. Messages from that device then become unreadable. */
     removeContact(deviceId) {
         return this.#store.removeContact(deviceId);
@@ -185,14 +194,16 @@ export class Client {
      * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
      *
      * The relay does not store signals, so they arrive only if both devices are running
-     * `messages()`. Returns `false` if this device has no open WebSocket.
+     * `messages()`. The exception is an offer to a device that has approved this device: the relay
+     * holds the offer and the later signals for 45 s, until either device hangs up or the recipient
+     * replies. Returns `false` if this device has no open WebSocket.
      */
-    sendSignal(to, content) {
+    sendSignal(to, content, options = {}) {
         const sent = this.#outgoingSignals.then(async () => {
             const signal_id = crypto.randomUUID();
             const envelope = toBase64(await this.encrypt(to, signal_id, content));
             const frame = { type: "video_signal", recipient_id: to, signal_id, content: envelope };
-            return this.#connection?.send(frame) ?? false;
+            return this.#connection?.send({ ...frame, signal_type: options.type }) ?? false;
         });
         this.#outgoingSignals = sent.catch(() => { });
         return sent;

@@ -29,6 +29,8 @@ export interface Frame {
     receipt_for: string;
     status: "acknowledged" | "expired";
     signal_id: string;
+    offer_expires_ms?: number;
+    server_time?: number;
 }
 export declare class Connection {
     #private;

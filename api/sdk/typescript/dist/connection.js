@@ -80,8 +80,11 @@ export class Connection {
             setTimer(heartbeatMs * this.#replyIntervals, giveUp);
         };
         const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
+        let clockOffsetMs = 0;
         const transport = open(url, apiKey, {
-            onAuthenticated: () => {
+            onAuthenticated: (serverTime) => {
+                if (serverTime)
+                    clockOffsetMs = serverTime * 1000 - Date.now();
                 this.#transport = transport;
                 onAuthenticated();
             },
@@ -90,7 +93,10 @@ export class Connection {
                 const frame = JSON.parse(json);
                 if (frame.type === "error" && frame.code === "unknown_type")
                     this.#replyIntervals = 1;
-                this.#onFrame(frame);
+                // A call offer that expired in the socket of a suspended app must not ring.
+                const isExpired = (frame.offer_expires_ms ?? Infinity) <= Date.now() + clockOffsetMs;
+                if (frame.type !== "video_signal" || !isExpired)
+                    this.#onFrame(frame);
             },
             onEnd: end,
         });
@@ -124,9 +130,10 @@ function openWebSocket(url, token, listener) {
             listener.onTraffic();
             if (isAuthenticated)
                 return listener.onFrame(data);
-            isAuthenticated = JSON.parse(data).type === "auth_success";
+            const frame = JSON.parse(data);
+            isAuthenticated = frame.type === "auth_success";
             if (isAuthenticated)
-                listener.onAuthenticated();
+                listener.onAuthenticated(frame.server_time);
         }
         catch (error) {
             listener.onEnd(error);

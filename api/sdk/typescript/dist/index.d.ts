@@ -1,5 +1,5 @@
 export { Client } from "./client.js";
-export type { ClientOptions, DeliveryOptions, SendFileOptions, SendOptions } from "./client.js";
+export type { ClientOptions, DeliveryOptions, SendFileOptions, SendOptions, SignalOptions, } from "./client.js";
 export { HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";

@@ -17,7 +17,9 @@ export interface RelayOptions {
 }
 interface Request {
     path: string;
-    /** The JSON body. A request with a body is a POST, and any other request is a GET. */
+    /** The method of a request that has a body. The default is POST. */
+    method?: "PUT";
+    /** The JSON body. A request without a body is a GET. */
     body?: object;
     headers?: Record<string, string>;
     /** The size of a large request or response. Each byte adds 1 ms to the timeout. */

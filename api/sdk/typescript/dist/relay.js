@@ -128,7 +128,8 @@ export class Relay {
             headers.set("Authorization", `Bearer ${apiKey}`);
         if (request.body)
             headers.set("Content-Type", "application/json");
-        const init = request.body ? { method: "POST", body: JSON.stringify(request.body) } : {};
+        const { method = "POST" } = request;
+        const init = request.body ? { method, body: JSON.stringify(request.body) } : {};
         const controller = new AbortController();
         const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
         const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);

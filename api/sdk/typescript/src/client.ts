@@ -60,6 +60,12 @@ export interface SendFileOptions extends DeliveryOptions {
   onProgress?: files.OnProgress;
 }
 
+/** Options for {@link Client.sendSignal}. */
+export interface SignalOptions {
+  /** Marks the signal that starts or ends a call. The relay can read this value. */
+  type?: "offer" | "hangup";
+}
+
 /** One device's client for a Heliograph cluster. */
 export class Client {
   readonly deviceId: string;
@@ -127,6 +133,16 @@ export class Client {
       );
     }
     return contact.deviceId;
+  }
+
+  /**
+   * Tells the relay that this device trusts another device. That device's calls can then wake this
+   * device, and that device may learn whether this device is online.
+   */
+  async approveContact(deviceId: string): Promise<void> {
+    checkId("device id", deviceId);
+    const path = `/api/v1/contacts/${encodeURIComponent(deviceId)}`;
+    await this.#relay.json({ method: "PUT", path, body: { state: "approved" } });
   }
 
   /** Removes a contact from the store. Messages from that device then become unreadable. */
@@ -250,14 +266,20 @@ export class Client {
    * Sends an encrypted signal, such as a WebRTC offer, to the `onSignal` callback of a contact.
    *
    * The relay does not store signals, so they arrive only if both devices are running
-   * `messages()`. Returns `false` if this device has no open WebSocket.
+   * `messages()`. The exception is an offer to a device that has approved this device: the relay
+   * holds the offer and the later signals for 45 s, until either device hangs up or the recipient
+   * replies. Returns `false` if this device has no open WebSocket.
    */
-  sendSignal(to: string, content: string | Uint8Array): Promise<boolean> {
+  sendSignal(
+    to: string,
+    content: string | Uint8Array,
+    options: SignalOptions = {},
+  ): Promise<boolean> {
     const sent = this.#outgoingSignals.then(async () => {
       const signal_id = crypto.randomUUID();
       const envelope = toBase64(await this.encrypt(to, signal_id, content));
       const frame = { type: "video_signal", recipient_id: to, signal_id, content: envelope };
-      return this.#connection?.send(frame) ?? false;
+      return this.#connection?.send({ ...frame, signal_type: options.type }) ?? false;
     });
     this.#outgoingSignals = sent.catch(() => {});
     return sent;

@@ -44,11 +44,14 @@ export interface Frame {
   receipt_for: string;
   status: "acknowledged" | "expired";
   signal_id: string;
+  offer_expires_ms?: number;
+  server_time?: number;
 }
 
 /** The events of one attempt to connect. */
 interface Listener {
-  onAuthenticated(): void;
+  /** `serverTime` is the relay's time in Unix seconds, if the transport reports it. */
+  onAuthenticated(serverTime?: number): void;
   onTraffic(): void;
   onFrame(json: string): void;
   /** Without an error, the connection was lost and another attempt may succeed. */
@@ -131,8 +134,10 @@ export class Connection {
       setTimer(heartbeatMs * this.#replyIntervals, giveUp);
     };
     const open = typeof WebSocket === "undefined" ? openEventStream : openWebSocket;
+    let clockOffsetMs = 0;
     const transport: Transport = open(url, apiKey, {
-      onAuthenticated: () => {
+      onAuthenticated: (serverTime) => {
+        if (serverTime) clockOffsetMs = serverTime * 1000 - Date.now();
         this.#transport = transport;
         onAuthenticated();
       },
@@ -140,7 +145,9 @@ export class Connection {
       onFrame: (json) => {
         const frame: Frame = JSON.parse(json);
         if (frame.type === "error" && frame.code === "unknown_type") this.#replyIntervals = 1;
-        this.#onFrame(frame);
+        // A call offer that expired in the socket of a suspended app must not ring.
+        const isExpired = (frame.offer_expires_ms ?? Infinity) <= Date.now() + clockOffsetMs;
+        if (frame.type !== "video_signal" || !isExpired) this.#onFrame(frame);
       },
       onEnd: end,
     });
@@ -173,8 +180,9 @@ function openWebSocket(url: string, token: string, listener: Listener): Transpor
     try {
       listener.onTraffic();
       if (isAuthenticated) return listener.onFrame(data);
-      isAuthenticated = JSON.parse(data).type === "auth_success";
-      if (isAuthenticated) listener.onAuthenticated();
+      const frame: Frame = JSON.parse(data);
+      isAuthenticated = frame.type === "auth_success";
+      if (isAuthenticated) listener.onAuthenticated(frame.server_time);
     } catch (error) {
       listener.onEnd(error);
     }

@@ -1,7 +1,13 @@
 // The part of the package that runs in both browsers and Node.js.
 
 export { Client } from "./client.js";
-export type { ClientOptions, DeliveryOptions, SendFileOptions, SendOptions } from "./client.js";
+export type {
+  ClientOptions,
+  DeliveryOptions,
+  SendFileOptions,
+  SendOptions,
+  SignalOptions,
+} from "./client.js";
 export { HeliographError } from "./errors.js";
 export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";

@@ -25,7 +25,9 @@ export interface RelayOptions {
 
 interface Request {
   path: string;
-  /** The JSON body. A request with a body is a POST, and any other request is a GET. */
+  /** The method of a request that has a body. The default is POST. */
+  method?: "PUT";
+  /** The JSON body. A request without a body is a GET. */
   body?: object;
   headers?: Record<string, string>;
   /** The size of a large request or response. Each byte adds 1 ms to the timeout. */
@@ -161,7 +163,8 @@ export class Relay {
     headers.set("X-MOSA-Timestamp", String(Math.floor(Date.now() / 1000)));
     if (apiKey) headers.set("Authorization", `Bearer ${apiKey}`);
     if (request.body) headers.set("Content-Type", "application/json");
-    const init = request.body ? { method: "POST", body: JSON.stringify(request.body) } : {};
+    const { method = "POST" } = request;
+    const init = request.body ? { method, body: JSON.stringify(request.body) } : {};
     const controller = new AbortController();
     const timeoutMs = REQUEST_TIMEOUT_MS + (request.transferBytes ?? 0);
     const timer = setTimeout(() => controller.abort(new Error("timed out")), timeoutMs);

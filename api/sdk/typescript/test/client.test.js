@@ -210,6 +210,37 @@ test(
   },
 );
 
+test(
+  "offer is marked for the relay, and is dropped once the relay's clock passes its expiry",
+  { ...options, skip: !hasWebSocket },
+  async (t) => {
+    const events = new EventEmitter();
+    const { relay, alice, bob } = await setUp(t, {
+      onConnectionChange: () => events.emit("connected"),
+      onSignal: (_, bytes) => events.emit("signal", bytes.length),
+    });
+    // The clocks of the clients are 200 s ahead.
+    const relayMs = Date.now() - 200_000;
+    let stream;
+    for (const client of [alice, bob]) {
+      void client.messages().next();
+      stream = await relay.nextStream();
+      stream.send({ type: "auth_success", server_time: Math.floor(relayMs / 1000) });
+      await once(events, "connected");
+    }
+    const expiryTimes = [relayMs - 5000, relayMs + 45_000];
+    const types = [];
+    relay.on("frame", (frame) => {
+      types.push(frame.signal_type);
+      stream.send({ ...frame, sender_id: "alice", offer_expires_ms: expiryTimes.shift() });
+    });
+    for (const size of [1, 2])
+      void alice.sendSignal("bob", new Uint8Array(size), { type: "offer" });
+    assert.deepEqual(await once(events, "signal"), [2]);
+    assert.deepEqual(types, ["offer", "offer"]);
+  },
+);
+
 test("invalid arguments get an error that says what to do", options, async (t) => {
   const { relay, alice } = await setUp(t);
   for (const [call, message] of [
