@@ -4,7 +4,7 @@
 //! The client encrypts each text for the receiving radio before sending it. The web app at
 //! `/messages` uses the same protocol and accounts.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use base64::{
     Engine as _,
@@ -16,8 +16,8 @@ use heliograph_mesh_wire::{
     Data, NodeNum, SecretKey,
     api::{
         self, AccessToken, Account, Direction, EncryptedPacket, MessageState, NodeIdResponse,
-        PacketIds, PacketIdsRequest, Radio, RadioMessageChanges, SendRequest, SendResponse,
-        SignInChallenge, SignInRequest, VirtualNodeRequest,
+        PacketIds, PacketIdsRequest, Radio, RadioDetails, RadioKeyRequest, RadioMessageChanges,
+        SendRequest, SendResponse, SignInChallenge, SignInRequest, VirtualNodeRequest,
     },
 };
 use http::{HeaderValue, Method};
@@ -73,6 +73,9 @@ pub struct RadioMessage {
     /// Whether the message was exchanged in plaintext with a gateway radio (a radio that connects
     /// the mesh to Heliograph). If so, that radio could read or forge the text.
     pub is_plaintext: bool,
+    /// The key that decrypted the text, in Base64, if the user had not accepted that key. Either
+    /// the radio was reset, or the sender is an impostor. See [`MeshUser::accept_key`].
+    pub unaccepted_key: Option<String>,
 }
 
 /// Omits the message text to keep it out of logs.
@@ -124,6 +127,37 @@ impl MeshUser {
     /// Returns the Meshtastic node id under which radios see this user.
     pub fn node_id(&self) -> String {
         self.node_number.to_string()
+    }
+
+    /// Returns the link that adds this user as a contact in the Meshtastic apps.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected.
+    pub async fn contact_url(&self) -> Result<String, ClientError> {
+        let account: Account = self.request(Method::GET, "account", None).await?;
+        account.contact_url.ok_or(ClientError::InvalidResponse)
+    }
+
+    /// Returns the radio with the id `node_id`. Its field `new_public_key` shows a key change.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `node_unknown` if the radio is not listed and has not written to this user.
+    pub async fn radio(&self, node_id: &str) -> Result<RadioDetails, ClientError> {
+        self.request(Method::GET, &format!("nodes/{node_id}"), None).await
+    }
+
+    /// Uses `public_key`, in Base64, for this user's further messages to a radio. Waiting messages
+    /// for the previous key fail and are refunded.
+    ///
+    /// Anyone with the channel key can announce a key, so first compare it with the radio's owner.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn accept_key(&self, node_id: &str, public_key: &str) -> Result<(), ClientError> {
+        let body = to_json(&RadioKeyRequest { public_key: public_key.into() });
+        let path = format!("nodes/{node_id}/key");
+        self.request::<RadioDetails>(Method::PUT, &path, Some(&body)).await.map(drop)
     }
 
     /// Encrypts a text of at most 200 bytes for the radio with the id `to`, such as `!a1b2c3d4`.
@@ -185,28 +219,55 @@ impl MeshUser {
         let path = format!("messages/changes?after={after}&wait={}", wait.as_secs());
         let changes: RadioMessageChanges =
             self.request_with((Method::GET, None), &path, None, wait).await?;
-        let messages = changes.messages.into_iter().map(|message| self.decrypt(message));
-        Ok((messages.collect(), changes.after))
+        let mut radios = BTreeMap::new();
+        let mut messages = Vec::with_capacity(changes.messages.len());
+        for message in &changes.messages {
+            let mut decrypted = self.decrypt(message, None);
+            if decrypted.is_inbound && decrypted.text.is_none() {
+                // The message may have arrived before the announcement of its key.
+                if !radios.contains_key(&decrypted.node_id) {
+                    let radio = match self.radio(&decrypted.node_id).await {
+                        Err(ClientError::Rejected(rejection)) if rejection.status == 404 => None,
+                        result => Some(result?),
+                    };
+                    radios.insert(decrypted.node_id.clone(), radio);
+                }
+                decrypted = self.decrypt(message, radios[&decrypted.node_id].as_ref());
+            }
+            messages.push(decrypted);
+        }
+        Ok((messages, changes.after))
     }
 
-    fn decrypt(&self, message: api::RadioMessage) -> RadioMessage {
-        let api::RadioMessage { status, encrypted, text, public_key } = message;
+    /// Decrypts a message with the keys that it names, or with the current keys of `radio`.
+    fn decrypt(&self, message: &api::RadioMessage, radio: Option<&RadioDetails>) -> RadioMessage {
+        let status = &message.status;
         let is_inbound = status.direction == Direction::In;
-        let decrypt = || {
-            let encrypted = encrypted?;
-            let key = STANDARD.decode(public_key?).ok()?.try_into().ok()?;
+        let decrypt = |public_key: &String| {
+            let encrypted = message.encrypted.as_ref()?;
+            let key = STANDARD.decode(public_key).ok()?.try_into().ok()?;
             let sender = if is_inbound { status.node_id } else { self.node_number };
             let payload = STANDARD.decode(&encrypted.payload).ok()?;
             let shared = self.node_key.shared_key(&key).ok()?;
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
-            data.as_text().map(str::to_owned)
+            Some((public_key.clone(), data.as_text()?.to_owned()))
         };
-        // The server sets `text` only for a radio message that was sent in plaintext. Use that text
-        // directly, and mark the message as plaintext, because its sender is not authenticated.
-        // Decrypt all other messages.
-        let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
-        let (node_id, state) = (status.node_id.to_string(), status.state.to_string());
-        RadioMessage { id: status.message_id, node_id, is_inbound, state, text, is_plaintext }
+        let current = radio.and_then(|details| details.radio.public_key.as_ref());
+        let accepted = || message.public_key.iter().chain(current);
+        let announced = radio.into_iter().flat_map(|details| &details.announced_keys);
+        let others = message.other_public_keys.iter().chain(announced.map(|key| &key.public_key));
+        let (key, decrypted) = accepted().chain(others).find_map(decrypt).unzip();
+        RadioMessage {
+            id: status.message_id.clone(),
+            node_id: status.node_id.to_string(),
+            is_inbound,
+            state: status.state.to_string(),
+            // The server sets `text` only for a plaintext message, whose sender is not
+            // authenticated.
+            text: message.text.clone().or(decrypted),
+            is_plaintext: message.text.is_some(),
+            unaccepted_key: key.filter(|key| accepted().all(|accepted| accepted != key)),
+        }
     }
 
     /// Sends a request to any path of the HTTP API for Meshtastic web users, such as

@@ -49,6 +49,14 @@ heliograph_server::codes! {
     /// No gateway has received a packet from this radio yet.
     NODE_UNKNOWN = 404 "node_unknown", "No gateway has received a packet from this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its name \
          and public key. The next broadcast can take up to 3 hours.";
+    /// The radio announces that it is unattended.
+    RADIO_UNMESSAGABLE = 403 "radio_unmessagable", "The radio does not take messages",
+        "The radio announces that it is unattended, as routers and sensors do. Choose another \
+         radio, or wait until this radio writes to you.";
+    /// The radio operates under an amateur radio license.
+    RADIO_LICENSED = 403 "radio_licensed", "The radio does not take encrypted messages",
+        "The radio operates under an amateur radio license, which forbids encryption. If its \
+         `takes_texts` field is true, send the message in the `text` field.";
     /// The node number derived from the key belongs to another mesh node.
     NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use",
         "The node number is the account's address on the mesh, and is derived from its public \

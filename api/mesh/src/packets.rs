@@ -6,16 +6,18 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{
-    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User,
-    packet_priority, plaintext,
+    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, SharedContact,
+    User, is_weak_key, packet_priority, plaintext,
 };
 
 use crate::{
     channel_catalog::{ChannelCatalog, ChannelNumber},
     model::{
+        account::VirtualNode,
         gateway::TransmitJob,
         message::{PacketContent, RxMetadata},
         node::{GeoPosition, NodeUser, SenderInfo},
+        radio_keys::RadioTraits,
         weather::WeatherRow,
     },
 };
@@ -55,6 +57,10 @@ pub(crate) struct Uplink {
     pub(crate) packet_id: u32,
     /// Whether the sender requests an acknowledgment.
     pub(crate) wants_ack: bool,
+    /// Whether the sender requests a response, such as the recipient's node info.
+    pub(crate) wants_response: bool,
+    /// The restrictions that the sender announces, if the packet is a node info.
+    pub(crate) traits: RadioTraits,
     /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
     /// The channel whose key decrypted the packet, if any.
@@ -88,9 +94,24 @@ impl Uplink {
             None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
             None => UplinkPayload::Other,
         };
+        let data = decrypted.as_ref().map(|(_, data)| data);
+        let wants_response = data.is_some_and(|data| data.want_response);
+        let traits = data.and_then(Data::as_user).map_or_else(RadioTraits::default, |user| {
+            RadioTraits { is_unmessagable: user.is_unattended(), is_licensed: user.is_licensed }
+        });
         let channel = decrypted.map(|(served, _)| served.number);
         let Packet { from, to, id, want_ack, .. } = packet;
-        Some(Self { from, to, packet_id: id, wants_ack: want_ack, rx, channel, payload })
+        Some(Self {
+            from,
+            to,
+            packet_id: id,
+            wants_ack: want_ack,
+            wants_response,
+            traits,
+            rx,
+            channel,
+            payload,
+        })
     }
 }
 
@@ -130,7 +151,7 @@ pub(crate) fn to_node_user(user: &User, is_public: bool) -> NodeUser {
     NodeUser {
         long_name: public_name(user.long_name()),
         short_name: public_name(user.short_name()),
-        key: user.public_key.as_ref().try_into().ok(),
+        key: user.public_key.as_ref().try_into().ok().filter(|key| !is_weak_key(key)),
     }
 }
 
@@ -205,14 +226,37 @@ pub(crate) fn prefix_sender_name(name: &str, text: &str) -> String {
     format!("{}: {text}", web_display_name(name))
 }
 
-/// Builds a broadcast that announces the sender's name and public key to radios.
-pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
-    let number = NodeNum(sender.number);
-    let base_name = sender.name.strip_suffix(WEB_SUFFIX).unwrap_or(&sender.name);
+/// Returns the node info of a virtual node. `name` is the name that radios display.
+fn virtual_user(number: u32, name: &str, key: &[u8; 32]) -> User {
+    let base_name = name.strip_suffix(WEB_SUFFIX).unwrap_or(name);
     let short_name: String =
         base_name.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
     let short_name = if short_name.is_empty() { "web".to_owned() } else { short_name };
-    let user = User::new(number, &sender.name, &short_name, &sender.key);
+    User::virtual_node(NodeNum(number), name, &short_name, key)
+}
+
+/// Returns the link that adds a web user as a contact in the Meshtastic apps.
+pub(crate) fn contact_url(node: &VirtualNode) -> String {
+    let user = virtual_user(node.number, &web_display_name(&node.name), &node.key);
+    SharedContact { number: node.number, user: Some(user) }.to_url()
+}
+
+/// Builds a packet with the sender's name and public key for the radio `to`.
+pub(crate) fn node_info_envelope(
+    sender: &SenderInfo,
+    (to, wants_response): (u32, bool),
+    channel: &Channel,
+) -> Envelope {
+    let number = NodeNum(sender.number);
+    let user = virtual_user(sender.number, &sender.name, &sender.key);
+    let outgoing = PacketBuilder::new(number, NodeNum(to), sender.announcement_id);
+    outgoing.channel_envelope(channel, &Data::user(&user, wants_response), number)
+}
+
+/// Builds a broadcast that announces the sender's name and public key to radios.
+pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
+    let number = NodeNum(sender.number);
+    let user = virtual_user(sender.number, &sender.name, &sender.key);
     let outgoing = PacketBuilder::new(number, NodeNum::BROADCAST, sender.announcement_id);
     outgoing.channel_envelope(channel, &Data::user(&user, false), number)
 }

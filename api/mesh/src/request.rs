@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use axum::extract::FromRequestParts;
-use heliograph_mesh_wire::NodeNum;
+use heliograph_mesh_wire::{NodeNum, is_weak_key};
 use heliograph_server::{FieldError, Path, Problem, problems};
 use http::request::Parts;
 use serde_json::json;
@@ -63,4 +63,14 @@ pub(crate) fn parse_node_id(field: &'static str, text: &str) -> Result<u32, Prob
 pub(crate) fn parse_key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {
     let key = decode_base64(text).and_then(|key| key.try_into().ok());
     key.ok_or_else(|| invalid_field(field, "invalid", "must be a 32-byte key in Base64"))
+}
+
+/// Parses the X25519 public key of a mesh node from a request field.
+pub(crate) fn parse_node_key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {
+    match parse_key(field, text)? {
+        key if is_weak_key(&key) => {
+            Err(invalid_field(field, "invalid", "must be a usable X25519 public key"))
+        }
+        key => Ok(key),
+    }
 }

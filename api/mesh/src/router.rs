@@ -204,6 +204,7 @@ impl HttpServices {
             .add("mesh_nodes", nodes, auth.protect(routes!(list_nodes)))
             .add("mesh_nodes", nodes, auth.protect(routes!(get_node)))
             .add("mesh_nodes", &self.weather, auth.protect(routes!(weather::list_weather_stations)))
+            .add("mesh_nodes", &self.cluster, auth.protect(routes!(nodes::key_routes::accept_key)))
             .add("mesh_changes", feed, auth.protect(routes!(list_changes)))
             .add("mesh_changes", feed, auth.protect(routes!(list_inbox)))
             .add("mesh_stream", feed, auth.protect(routes!(stream_changes)))
@@ -213,12 +214,14 @@ impl HttpServices {
 
     fn add_admin_routes(&self, routes: &mut Routes<'_>) {
         use gateways::routes::*;
+        use nodes::key_routes::*;
 
         const NAME: &str = "admin_mesh";
         routes
             .add(NAME, &self.gateways, routes!(list_gateways, add_gateway))
             .add(NAME, &self.gateways, routes!(remove_gateway))
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
+            .add(NAME, &self.cluster, routes!(forget_key, replace_key))
             .add(NAME, &self.billing, routes!(billing::routes::list_orders))
             .add(NAME, &self.webhooks, routes!(webhooks::routes::list_failing_webhooks))
             .add(NAME, &self.plans, routes!(plans::routes::grant_plan))

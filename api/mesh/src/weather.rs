@@ -187,6 +187,7 @@ mod tests {
                 position: None,
                 supports_text: false,
                 channel: None,
+                traits: crate::model::radio_keys::RadioTraits::default(),
             };
             self.transact(|txn| record_neighbor(txn, RADIO, &neighbor));
         }

@@ -57,7 +57,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// The `img-src` directive of the Content-Security-Policy header. For the page with the map, the
 /// URL of the tile server is appended to it.
 const IMG_SRC_DIRECTIVE: &str = "img-src 'self' blob:";
-/// Maximum length of the text in a QR code, in bytes. An invitation URL needs about 100 bytes. The
+/// Maximum length of the text in a QR code, in bytes. A Meshtastic contact link needs 150. The
 /// limit is low because anyone can request a QR code, and encoding 512 bytes would take
 /// milliseconds of CPU time.
 const MAX_QR_TEXT_BYTES: usize = 200;
@@ -110,6 +110,8 @@ const MESSAGING_ASSETS: &[Asset] = &[
     ("messages/relay-client.js", JAVASCRIPT, include_bytes!("../files/messages/relay-client.js")),
     ("messages/format.js", JAVASCRIPT, include_bytes!("../files/messages/format.js")),
     ("messages/store.js", JAVASCRIPT, include_bytes!("../files/messages/store.js")),
+    ("messages/contact.js", JAVASCRIPT, include_bytes!("../files/messages/contact.js")),
+    ("messages/radio-keys.js", JAVASCRIPT, include_bytes!("../files/messages/radio-keys.js")),
     ("messages/chat.js", JAVASCRIPT, include_bytes!("../files/messages/chat.js")),
     (
         "messages/recovery-phrase.js",

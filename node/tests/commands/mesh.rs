@@ -95,6 +95,27 @@ async fn web_messages_reach_radios_once_despite_node_kill() {
     }
     assert!(received.values().all(|count| *count == 1), "{received:?}");
     check_operator_commands(&users[0].0, &radios.node_numbers()[0].to_string(), dir.path()).await;
+    check_key_commands(&users[0].0, &users[0].1, dir.path()).await;
+}
+
+/// Replaces and forgets the key of `radio`, to which `user` has written.
+async fn check_key_commands(user: &MeshUser, radio: &str, dir: &Path) {
+    const NEW_KEY: &str = "KrDli4y6Ot9r4FrG+XzsAjMYVuOK6WUrThRYcg8vJXk=";
+    let target = ["--data-dir", dir.to_str().unwrap()];
+    let current_key = async || {
+        let details = eventually("the request succeeds", TIMEOUT, async || user.radio(radio).await);
+        details.await.radio.public_key.unwrap()
+    };
+    let old_key = current_key().await;
+    let output = run_mesh(&["forget-key", radio], &target).unwrap();
+    assert!(output.contains(&format!("forgot the key {old_key}")), "{output}");
+    run_mesh(&["forget-key", radio, "--replace-with", NEW_KEY], &target).unwrap();
+    assert_eq!(current_key().await, old_key, "only the user should change the user's key");
+    let accept = async || user.accept_key(radio, NEW_KEY).await;
+    eventually("the request succeeds", TIMEOUT, accept).await;
+    assert_eq!(current_key().await, NEW_KEY);
+    let unknown = run_mesh(&["forget-key", "!a1b2c3d4"], &target).unwrap_err();
+    assert!(unknown.contains("Check the node id"), "{unknown}");
 }
 
 /// Runs `heliograph mesh`. Returns standard output on success and standard error on failure.

@@ -159,6 +159,49 @@ async function testDistanceAndPlaintext(page) {
   await menu.click();
 }
 
+// Checks that the QR code and the link contain the user's Meshtastic contact.
+async function testContact(page) {
+  await page.getByRole("button", { name: "Share your contact" }).click();
+  const url = await page.getByRole("link", { name: "Open in the Meshtastic app" }).getAttribute("href");
+  const [prefix, contact] = url.split("#");
+  assert.equal(prefix, "https://meshtastic.org/v/");
+  assert(Buffer.from(contact, "base64url").includes("Ann [web]"));
+  const qrCode = page.getByRole("img", { name: "QR code of your Meshtastic contact" });
+  assert((await qrCode.evaluate((image) => image.decode().then(() => image.src))).endsWith(encodeURIComponent(url)));
+  await takeScreenshots(page, "contact");
+  await page.getByRole("button", { name: "Close" }).click();
+}
+
+// Accepts a new key for the radio, and then its real key again. Only the announcement is mocked.
+async function testKeyChange(page) {
+  const newKey = "KrDli4y6Ot9r4FrG+XzsAjMYVuOK6WUrThRYcg8vJXk=";
+  const details = "**/api/v1/mesh/nodes/!*";
+  let realKey;
+  await page.route(details, async (route) => {
+    const json = await (await route.fetch()).json();
+    realKey ??= json.public_key;
+    json.new_public_key = newKey;
+    json.announced_keys.unshift({ public_key: newKey, first_heard: inDays(0), last_heard: inDays(0) });
+    return route.fulfill({ json });
+  });
+  await page.reload();
+  const review = page.getByRole("button", { name: "Review key" });
+  await review.click();
+  const dialog = page.getByRole("dialog");
+  assert.deepEqual(await dialog.locator(".fingerprint").allTextContents(), [realKey, newKey]);
+  await takeScreenshots(page, "keys");
+  await dialog.getByRole("button", { name: "Accept this key" }).click();
+  await review.waitFor({ state: "hidden" });
+  await page.unrouteAll({ behavior: "wait" });
+  await page.getByLabel("Chat options").click();
+  await page.getByRole("button", { name: "Encryption key" }).click();
+  assert.deepEqual(await dialog.locator(".fingerprint").allTextContents(), [newKey, realKey]);
+  await dialog.getByText("Enter a key").click();
+  await dialog.getByRole("textbox").fill(realKey);
+  await dialog.getByRole("button", { name: "Save" }).click();
+  await dialog.waitFor({ state: "hidden" });
+}
+
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
@@ -185,6 +228,7 @@ async function main() {
 
   await phone.getByRole("link", { name: "Back to all radios" }).click();
   await takeScreenshots(phone, "radios");
+  await testContact(phone);
   await phone.getByRole("button", { name: "Back up your recovery phrase" }).click();
   const wordItems = phone.locator("#recovery-phrase li");
   await wordItems.last().waitFor();
@@ -209,6 +253,7 @@ async function main() {
   await desktop.getByText("one of you has blocked the other").waitFor();
   await desktop.getByRole("button", { name: "Unblock" }).click();
   await desktop.getByRole("textbox", { name: `Message ${radio}` }).waitFor();
+  await testKeyChange(desktop);
   await testPayment(desktop);
   await testMap(desktop);
   await testDistanceAndPlaintext(desktop);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::api::{
-    FailingWebhookList, GatewayCredentials, GatewayList, GatewayPauseRequest, GrantRequest,
-    GrantResponse, MessageStatus, NodeIdRequest, OrderList, RefundRequest,
+    FailingWebhookList, ForgottenRadioKey, GatewayCredentials, GatewayList, GatewayPauseRequest,
+    GrantRequest, GrantResponse, MessageStatus, NodeIdRequest, OrderList, RadioKeyRequest,
+    RefundRequest,
 };
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -97,6 +98,29 @@ impl AdminClient {
         let path = format!("/admin/v1/mesh/gateways/{node_id}/pause");
         let body = GatewayPauseRequest { is_paused };
         self.call_json(Method::PUT, &path, &body, Duration::ZERO).await.map(drop)
+    }
+
+    /// Forgets the public key that the cluster has pinned for a Meshtastic radio. Pins
+    /// `replacement` instead, or else the next key that the radio announces.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the radio is unknown or Meshtastic is not enabled.
+    pub async fn forget_radio_key(
+        &self,
+        node_id: &str,
+        replacement: Option<&str>,
+    ) -> Result<ForgottenRadioKey, ClientError> {
+        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
+        let path = format!("/admin/v1/mesh/nodes/{node_id}/key");
+        let Some(public_key) = replacement.map(str::to_owned) else {
+            let client = &self.client;
+            return parse(
+                &client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?,
+            );
+        };
+        let body = RadioKeyRequest { public_key };
+        parse(&self.call_json(Method::PUT, &path, &body, Duration::ZERO).await?)
     }
 
     /// Adds `messages` back to the number of Meshtastic messages that a web user may send this

@@ -10,6 +10,7 @@ use crate::{
         account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
         blocklist::BLOCKED_NODES,
         node::{NodeMessage, node_entity},
+        radio_keys::AcceptedKeysRow,
     },
     plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
     push, webhooks,
@@ -96,6 +97,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     }
     plans::members::remove_all(txn)?;
     webhooks::retry_and_disable::remove_all(txn)?;
+    txn.delete(AcceptedKeysRow::KEY);
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.delete(push::RETRY_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);

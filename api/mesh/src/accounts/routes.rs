@@ -21,7 +21,8 @@ use crate::{
         node::node_entity,
     },
     nodes::{self, radio_delivery::ClaimError},
-    request::{BodyProblems, invalid_field, parse_key},
+    packets,
+    request::{BodyProblems, invalid_field, parse_node_key},
     word_filter::WordFilter,
 };
 
@@ -53,6 +54,7 @@ pub(crate) async fn get_account(
         account: token.account,
         node_id: node.as_ref().map(|node| NodeNum(node.number)),
         public_key: node.as_ref().map(|node| STANDARD.encode(node.key)),
+        contact_url: node.as_ref().map(packets::contact_url),
         name: node.map(|node| node.name),
     }))
 }
@@ -89,7 +91,7 @@ pub(crate) async fn set_account_node(
     Extension(token): Extension<VerifiedToken>,
     Json(request): Json<VirtualNodeRequest>,
 ) -> Result<Json<NodeIdResponse>, Problem> {
-    let key = parse_key("public_key", &request.public_key)?;
+    let key = parse_node_key("public_key", &request.public_key)?;
     let display_name = request.name.trim();
     if display_name.is_empty()
         || display_name.len() > MAX_NAME_BYTES
@@ -104,6 +106,13 @@ pub(crate) async fn set_account_node(
     }
     let number = NodeNum::from_public_key(&key);
     if !number.is_unicast() {
+        return Err(codes::NODE_ID_TAKEN.into());
+    }
+    // Radios keep the first key of a node number, so a new key needs a new number.
+    let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
+    let existing = service.cluster.read(&account_entity(&token.account), read).await?;
+    let current = existing.and_then(|account| account.node);
+    if current.is_some_and(|node| node.number == number.0 && node.key != key) {
         return Err(codes::NODE_ID_TAKEN.into());
     }
     let count_attempt = |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);

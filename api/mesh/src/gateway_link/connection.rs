@@ -18,6 +18,7 @@ use tokio::{
 use super::{
     channels::GatewayChannels,
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
+    node_info_exchange::{NodeInfoRequest, NodeInfoResponse},
     uplink::UplinkHandler,
 };
 use crate::{
@@ -273,10 +274,22 @@ impl ConnectedGateway {
         };
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
+        let request = NodeInfoRequest::from_uplink(&uplink);
         if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
             let channel = &self.channels.for_radio(from).channel;
             let ack = packets::ack_envelope((to, ack_id), (from, packet_id), channel);
             self.scheduler.lock().enqueue_ack(ack);
+            self.wakeup.notify_one();
+        }
+        let has_airtime =
+            || self.scheduler.lock().has_airtime(&self.channels, self.cluster.now_ms());
+        if let Some(request) = request.filter(|_| has_airtime())
+            && let Some(response) = request.respond(&self.cluster, self.number).await?
+        {
+            let NodeInfoResponse { sender, wants_response } = response;
+            let channel = &self.channels.for_radio(from).channel;
+            let node_info = packets::node_info_envelope(&sender, (from, wants_response), channel);
+            self.scheduler.lock().enqueue_ack(node_info);
             self.wakeup.notify_one();
         }
         Ok(())

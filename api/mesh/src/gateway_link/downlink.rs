@@ -109,6 +109,13 @@ impl DownlinkScheduler {
         }
     }
 
+    /// Returns `true` if the gateway is not paused and has not used up its airtime budget.
+    pub(super) fn has_airtime(&self, channels: &GatewayChannels, now_ms: u64) -> bool {
+        let model = AirtimeModel::new(self.filters.root(), channels.primary().modem_preset());
+        !self.schedule.is_paused
+            && self.schedule.airtime_log.available_at_ms(now_ms, model.budget).is_none()
+    }
+
     /// Returns the node numbers of the senders whose name and public key were passed to the gateway
     /// for broadcast, but not yet acknowledged by the gateway.
     pub(super) fn pending_announcements(&self) -> Vec<u32> {

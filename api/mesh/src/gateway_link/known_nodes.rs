@@ -15,6 +15,7 @@ use crate::{
         gateway::{NeighborRow, gateway_entity},
         message::RxMetadata,
         node::{GatewaySighting, NodeMessage, NodeRow, NodeUser, node_entity},
+        radio_keys::{RadioKeysRow, RadioTraits},
     },
     nodes::radio_delivery::{MAX_GATEWAYS_PER_RADIO, RADIO_TTL},
     packets::to_node_user,
@@ -88,6 +89,10 @@ fn add_to_radio(
     if node.account.is_some() || node.user.as_ref().is_some_and(has_other_key) {
         return Ok(false);
     }
+    // The gateway also keeps a key that an operator has told the relay to forget.
+    if user.key.is_some() && RadioKeysRow::load(txn)?.forgotten_key == user.key {
+        return Ok(false);
+    }
     match &mut node.user {
         Some(stored) if stored.is_public() || !user.is_public() => stored.key = user.key,
         stored => *stored = Some(user.clone()),
@@ -116,8 +121,9 @@ fn add_to_gateway(
     }
     let GatewaySighting { rx, at_ms: last_heard_ms, supports_text } = sighting;
     let (user, hops, channel) = (user.clone(), rx.hops, None);
+    let traits = RadioTraits::default();
     let neighbor =
-        NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel };
+        NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel, traits };
     record_neighbor(txn, number, &neighbor)
 }
 
@@ -127,7 +133,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::nodes::radio_delivery::claim_number;
+    use crate::nodes::{key_changes::replace_pinned_key, radio_delivery::claim_number};
 
     const NOW: u32 = 1_800_000_000;
     const DAY: u32 = 24 * 60 * 60;
@@ -165,6 +171,15 @@ mod tests {
         assert_eq!(sightings.collect::<Vec<_>>(), expected);
         let user = node.user.unwrap();
         assert_eq!((user.key, user.is_public()), (Some([1; 32]), false));
+    }
+
+    #[test]
+    fn entry_does_not_restore_forgotten_key() {
+        let mut radio = TestEntity::new(node_entity(8));
+        let (user, sighting) = parse(9, NOW, 1).unwrap();
+        assert!(radio.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap().0);
+        radio.transact(|txn| replace_pinned_key(txn, None)).unwrap();
+        assert!(!radio.transact(|txn| add_to_radio(txn, &user, sighting)).unwrap().0);
     }
 
     #[test]

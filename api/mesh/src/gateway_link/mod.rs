@@ -6,6 +6,7 @@
 //! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
 //! - `known_nodes`: stores the radios that a bridge reports from its radio's node database.
+//! - `node_info_exchange`: responds to radios that lack a web user's key.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
 
 mod channels;
@@ -14,6 +15,7 @@ mod downlink;
 mod known_nodes;
 mod login;
 mod login_limiter;
+mod node_info_exchange;
 mod uplink;
 
 pub(crate) use login::GatewayAuthenticator;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::{
     accounts,
+    channel_catalog::ChannelNumber,
     cluster::{ClusterClient, ClusterError},
     gateways::jobs_and_neighbors,
     messages::{self, send_and_receive::InboundMessage},
@@ -25,11 +26,13 @@ use crate::{
         gateway::{NeighborRow, gateway_entity},
         message::{PacketContent, RxMetadata},
         node::{NodeRow, NodeUser, ReplyTarget, node_entity},
+        radio_keys::{RadioKeysRow, RadioTraits},
         weather::WeatherRow,
     },
     nodes::{
-        self,
+        self, key_changes,
         radio_delivery::{PacketOrigin, RadioIdentity},
+        radio_keys,
     },
     packets::{Uplink, UplinkPayload},
     plans::PlanCatalog,
@@ -123,7 +126,7 @@ impl UplinkHandler {
     /// Processes a packet that the gateway received from a radio. If the packet should be
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
-        let Uplink { from, to, wants_ack, rx, channel, payload, .. } = uplink;
+        let Uplink { from, to, wants_ack, traits, rx, channel, payload, .. } = uplink;
         let entities = &self.cluster.entities;
         let deadline = self.cluster.deadline();
         let gateway_id = gateway_entity(self.number);
@@ -131,10 +134,7 @@ impl UplinkHandler {
             UplinkPayload::NodeInfo(user) => Some(user.clone()),
             _ => None,
         };
-        // Ignore a new radio if the gateway's list of nearby radios is full. This also limits how
-        // many fake radios an attacker can create.
-        let can_list = |txn: &mut Transaction<'_>| jobs_and_neighbors::can_list_neighbor(txn, from);
-        if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
+        if user.is_some() && !self.has_room_for(from).await? {
             return Ok(None);
         }
         // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
@@ -146,7 +146,7 @@ impl UplinkHandler {
             Some(radio) if !is_node_update && !self.is_awaited(from).await? => radio,
             _ => {
                 let record = |txn: &mut Transaction<'_>| {
-                    nodes::radio_delivery::record_heard(txn, &payload, (rx, supports_text))
+                    key_changes::record_packet(txn, (&payload, traits), (rx, supports_text))
                 };
                 let entity = node_entity(from);
                 let radio = entities
@@ -156,19 +156,11 @@ impl UplinkHandler {
                 radio
             }
         };
-        let Some(RadioIdentity { key }) = radio else { return Ok(None) };
-        // Update the gateway's list of nearby radios only if the announced public key equals the
-        // stored key. The first key that a radio announces is never replaced.
-        if let Some(user) = user.filter(|user| user.key == key) {
-            let (last_heard_ms, hops) = (self.cluster.now_ms(), rx.hops);
-            let neighbor =
-                NeighborRow { user, last_heard_ms, hops, position: None, supports_text, channel };
-            let record = |txn: &mut Transaction<'_>| {
-                jobs_and_neighbors::record_neighbor(txn, from, &neighbor)
-            };
-            entities
-                .transact(&gateway_id, entities.new_idempotency_key(), deadline, record)
-                .await?;
+        if radio.is_none() {
+            return Ok(None);
+        }
+        if let Some(user) = user {
+            self.record_neighbor((from, user), (rx, supports_text), channel).await?;
         }
         let idempotency_key = entities.new_idempotency_key();
         let ack_id = match payload {
@@ -192,7 +184,7 @@ impl UplinkHandler {
                 }
             }
             UplinkPayload::Encrypted(content) => {
-                self.on_encrypted_message(to, InboundMessage { from, key, content, rx }).await?
+                self.on_encrypted_message((from, to), content, rx).await?
             }
             UplinkPayload::NodeInfo(_) | UplinkPayload::Other => None,
         };
@@ -222,6 +214,45 @@ impl UplinkHandler {
         self.cluster.transact(&gateway_entity(self.number), record).await
     }
 
+    /// Returns `false` for an unknown radio if the gateway's list of nearby radios is full. This
+    /// limits how many fake radios an attacker can create. A known radio can always announce a key.
+    async fn has_room_for(&self, radio: u32) -> Result<bool, ClusterError> {
+        let can_list =
+            |txn: &mut Transaction<'_>| jobs_and_neighbors::can_list_neighbor(txn, radio);
+        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+        Ok(self.cluster.read(&gateway_entity(self.number), can_list).await?
+            || self.cluster.read(&node_entity(radio), read).await?.is_some())
+    }
+
+    /// Adds a radio to the gateway's list of nearby radios. An announcement with a key that is not
+    /// pinned may be forged, so the list then gets the radio's stored name and key.
+    async fn record_neighbor(
+        &self,
+        (from, user): (u32, NodeUser),
+        (rx, supports_text): (RxMetadata, bool),
+        channel: Option<ChannelNumber>,
+    ) -> Result<(), ClusterError> {
+        let read = |txn: &mut Transaction<'_>| {
+            let user = txn.get::<NodeRow>("")?.and_then(|node| node.user);
+            Ok::<_, TxnError>((user, RadioKeysRow::load(txn)?.traits))
+        };
+        let (stored, traits) = self.cluster.read(&node_entity(from), read).await?;
+        let user = stored.filter(|stored| stored.key != user.key).unwrap_or(user);
+        let (last_heard_ms, hops) = (self.cluster.now_ms(), rx.hops);
+        let neighbor = NeighborRow {
+            user,
+            last_heard_ms,
+            hops,
+            position: None,
+            supports_text,
+            channel,
+            traits,
+        };
+        let record =
+            |txn: &mut Transaction<'_>| jobs_and_neighbors::record_neighbor(txn, from, &neighbor);
+        self.cluster.transact(&gateway_entity(self.number), record).await
+    }
+
     /// Allocates a packet id from the account `owner`. The id is used for the packet that
     /// acknowledges a radio's packet on behalf of that account.
     async fn allocate_ack_id(
@@ -239,16 +270,18 @@ impl UplinkHandler {
     /// relay's own mesh node that receives STOP and START commands.
     async fn on_encrypted_message(
         &self,
-        to: u32,
-        inbound: InboundMessage,
+        (from, to): (u32, u32),
+        content: PacketContent,
+        rx: RxMetadata,
     ) -> Result<Option<u32>, ClusterError> {
         let Some(owner) = self.node_owner(to).await? else { return Ok(None) };
+        // Do not use the cache of recent radios, because another gateway may have heard a new key.
+        let keys = self.cluster.read(&node_entity(from), radio_keys::known_keys).await?;
         if owner == SERVICE_ACCOUNT {
-            return self
-                .service_node
-                .on_encrypted_command(inbound.from, inbound.key, &inbound.content)
-                .await;
+            return self.service_node.on_encrypted_command(from, &keys, &content).await;
         }
+        let inbound =
+            InboundMessage { from, key: keys.pinned, other_keys: keys.others, content, rx };
         self.deliver_to_account(owner, to, &inbound).await
     }
 
@@ -267,6 +300,14 @@ impl UplinkHandler {
             entities.transact(&entity, idempotency_key, self.cluster.deadline(), store).await?;
         if received.should_push {
             self.push.spawn_notification(owner);
+        }
+        if received.ack_id.is_some() {
+            let supports_text =
+                inbound.from != self.number && self.supports_text.load(Ordering::Relaxed);
+            let record = |txn: &mut Transaction<'_>| {
+                key_changes::record_correspondent(txn, to, (inbound.rx, supports_text))
+            };
+            self.cluster.transact(&node_entity(inbound.from), record).await?;
         }
         Ok(received.ack_id)
     }
@@ -307,6 +348,8 @@ impl UplinkHandler {
             to,
             packet_id,
             wants_ack: false,
+            wants_response: false,
+            traits: RadioTraits::default(),
             rx,
             channel: None,
             payload,
@@ -321,7 +364,7 @@ impl UplinkHandler {
             self.deliver_to_account(
                 account,
                 number,
-                &InboundMessage { from, key: None, content, rx },
+                &InboundMessage { from, key: None, other_keys: Vec::new(), content, rx },
             )
             .await?;
         }

@@ -291,6 +291,20 @@ pub(crate) fn record_neighbor(
     Ok(())
 }
 
+/// Sets the public key of a radio in the gateway's list of nearby radios, if the radio is listed.
+pub(crate) fn set_neighbor_key(
+    txn: &mut Transaction<'_>,
+    number: u32,
+    public_key: Option<[u8; 32]>,
+) -> Result<(), TxnError> {
+    let key = format!("h/{number:08x}");
+    if let Some(mut neighbor) = txn.get::<NeighborRow>(&key)? {
+        neighbor.user.key = public_key;
+        txn.put(&key, &neighbor);
+    }
+    Ok(())
+}
+
 /// Updates the geographic position of a radio in the gateway's list of nearby radios. Does nothing
 /// if the radio is not in the list.
 pub(crate) fn record_position(

@@ -4,6 +4,7 @@
 pub(crate) mod airtime;
 mod announcements;
 pub(crate) mod jobs_and_neighbors;
+pub(crate) mod node_info_limit;
 mod priorities;
 pub(crate) mod routes;
 

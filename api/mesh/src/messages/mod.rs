@@ -3,6 +3,7 @@
 //! Each message is stored with the web user's account. The `nodes` module delivers the message to
 //! the target radio, and reports each change of the delivery state to the account.
 
+pub(crate) mod accepted_keys;
 mod conversations;
 pub(crate) mod deletion;
 pub(crate) mod feed_routes;

@@ -189,6 +189,7 @@ impl MessageService {
         (status = 202, description = "The message was accepted", body = SendResponse),
         BodyProblems, SendProblems, codes::NODE_UNKNOWN, codes::PACKET_ID_IN_USE,
         codes::MUST_BE_SEALED, codes::NODE_RATE_LIMITED, codes::NODE_QUEUE_FULL,
+        codes::RADIO_UNMESSAGABLE, codes::RADIO_LICENSED,
         codes::INVALID_HEADER,
     ),
 )]
@@ -211,6 +212,8 @@ pub(crate) async fn send_message(
             Some(FailureReason::Blocked) => return Err(codes::BLOCKED.into()),
             Some(FailureReason::PacketUsed) => return Err(codes::PACKET_ID_IN_USE.into()),
             Some(FailureReason::EncryptionRequired) => return Err(codes::MUST_BE_SEALED.into()),
+            Some(FailureReason::RadioUnmessagable) => return Err(codes::RADIO_UNMESSAGABLE.into()),
+            Some(FailureReason::RadioLicensed) => return Err(codes::RADIO_LICENSED.into()),
             Some(FailureReason::NodeBusy) => {
                 return Err(Problem::from(codes::NODE_RATE_LIMITED).retry_after(600));
             }

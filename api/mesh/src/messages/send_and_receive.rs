@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
-use super::conversations;
+use super::{accepted_keys, conversations};
 use crate::{
     model::{
         account::{AccountMessage, AccountRow, VirtualNode},
@@ -157,8 +157,9 @@ pub(crate) fn send(
     // Do not add checks that reject the request below this line. `send_idempotent` commits the
     // transaction even after a rejection, so the messages of a rejected request would be stored.
     for (index, (request, period)) in new_requests.into_iter().zip(periods).enumerate() {
-        request_delivery(txn, &mut account, (account_name, &node), request);
+        let radio_key = request_delivery(txn, &mut account, (account_name, &node), request)?;
         let row = MessageRow {
+            radio_key,
             history: vec![(MessageState::Pending, txn.wall_clock()?)],
             charged_period: period,
             // All messages of this call together count as one toward the rate limit. Mark only the
@@ -209,12 +210,15 @@ fn check_rate_limit(
     }
 }
 
+/// Passes a message to its radio. Returns the key that the account uses for the radio, if any.
 fn request_delivery(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
     (account_name, node): (&str, &VirtualNode),
     request: &ValidatedSend,
-) {
+) -> Result<Option<[u8; 32]>, TxnError> {
+    let radio_key = accepted_keys::accepted_key(txn, request.to)?;
+    let options = SendOptions { radio_key, ..request.options };
     let VirtualNode { number, key, name } = node.clone();
     let delivery = DeliveryRequest {
         to: request.to,
@@ -224,11 +228,12 @@ fn request_delivery(
         contents: request.contents.clone(),
         hops: request.hops,
     };
-    let message = match request.options.is_default() {
+    let message = match options.is_default() {
         true => NodeMessage::Deliver(delivery),
-        false => NodeMessage::DeliverWithOptions(delivery, request.options),
+        false => NodeMessage::DeliverWithOptions(delivery, options),
     };
     txn.send_to_entity(&node_entity(request.to), &message);
+    Ok(radio_key)
 }
 
 /// A message from a radio, as received by a gateway.
@@ -236,8 +241,10 @@ fn request_delivery(
 pub(crate) struct InboundMessage {
     /// Node number of the sending radio.
     pub(crate) from: u32,
-    /// The sending radio's public key.
+    /// The sending radio's pinned public key.
     pub(crate) key: Option<[u8; 32]>,
+    /// The other keys that were announced for the radio.
+    pub(crate) other_keys: Vec<[u8; 32]>,
     /// The packet id and payload of the message.
     pub(crate) content: PacketContent,
     /// The receiving gateway, hop count and signal quality.
@@ -307,15 +314,27 @@ pub(crate) fn receive(
     if should_push {
         account.last_push_ms = now;
     }
-    let row = MessageRow {
-        history: vec![(MessageState::Received, txn.wall_clock()?)],
-        radio_key: inbound.key,
-        rx: Some(inbound.rx),
-        ..MessageRow::new(inbound.from, inbound.content.clone())
-    };
+    let row = inbound_row(txn, inbound)?;
     insert_message(txn, &mut account, &id, row)?;
     txn.put("", &account);
     Ok(ReceiveOutcome { ack_id, should_push })
+}
+
+/// Returns the row for a message from a radio, with all keys that the radio may have used.
+fn inbound_row(
+    txn: &mut Transaction<'_>,
+    inbound: &InboundMessage,
+) -> Result<MessageRow, TxnError> {
+    let accepted = accepted_keys::accepted_key(txn, inbound.from)?;
+    let radio_key = accepted.filter(|_| inbound.content.is_encrypted).or(inbound.key);
+    let announced = inbound.other_keys.iter().copied().chain(inbound.key);
+    Ok(MessageRow {
+        history: vec![(MessageState::Received, txn.wall_clock()?)],
+        radio_key,
+        other_radio_keys: announced.filter(|key| Some(*key) != radio_key).collect(),
+        rx: Some(inbound.rx),
+        ..MessageRow::new(inbound.from, inbound.content.clone())
+    })
 }
 
 /// Applies the rate limit for messages that `gateway` delivers to this account. Returns `true` if
@@ -392,15 +411,20 @@ fn record_change(
     txn.put(message_key(id), &row);
 }
 
-/// Records that a message is now queued at a gateway. Also stores the target radio's public key in
-/// the message.
+/// Records that a message is now queued at a gateway. `radio_key` is the radio's pinned key, which
+/// the account accepts if it has no key for the radio yet.
 pub(crate) fn on_queued(
     txn: &mut Transaction<'_>,
     id: &str,
     radio_key: Option<[u8; 32]>,
 ) -> Result<(), TxnError> {
+    if let Some((row, key)) = txn.get::<MessageRow>(message_key(id))?.zip(radio_key)
+        && row.content.is_encrypted
+    {
+        accepted_keys::accept_first_key(txn, row.node, key)?;
+    }
     update_message(txn, id, |_, row, now| {
-        row.radio_key = radio_key;
+        row.radio_key = row.radio_key.or(radio_key);
         row.history.push((MessageState::Queued, now));
     })
 }

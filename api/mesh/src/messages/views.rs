@@ -46,6 +46,7 @@ pub(super) fn radio_message((id, row): &(String, MessageRow)) -> RadioMessage {
             payload: STANDARD.encode(&row.content.payload),
         }),
         public_key: row.radio_key.map(|key| STANDARD.encode(key)),
+        other_public_keys: row.other_radio_keys.iter().map(|key| STANDARD.encode(key)).collect(),
     }
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     message::PacketContent,
     node::{DeliveryId, GeoPosition, NodeUser, SenderInfo},
+    radio_keys::RadioTraits,
     send_options::SendOptions,
 };
 use crate::channel_catalog::ChannelNumber;
@@ -130,6 +131,9 @@ pub(crate) struct NeighborRow {
     /// The channel on which the gateway received the radio's announcement, if known.
     #[serde(default)]
     pub(crate) channel: Option<ChannelNumber>,
+    /// The restrictions that the radio announces.
+    #[serde(default)]
+    pub(crate) traits: RadioTraits,
 }
 impl Row for NeighborRow {
     const ADDITIONS: &'static [Since] =

@@ -111,6 +111,10 @@ pub(crate) struct MessageRow {
     /// Whether the message was charged to a quota and then refunded.
     #[serde(default)]
     pub(crate) is_refunded: bool,
+    /// For a message from a radio, the keys other than `radio_key` that were announced for that
+    /// radio. Only the recipient can find out which key the sender used.
+    #[serde(default)]
+    pub(crate) other_radio_keys: Vec<[u8; 32]>,
 }
 impl Row for MessageRow {
     const ADDITIONS: &'static [Since] =
@@ -135,6 +139,7 @@ impl MessageRow {
             change_seq: 0,
             is_waiting_for_radio: false,
             is_refunded: false,
+            other_radio_keys: Vec::new(),
         }
     }
 

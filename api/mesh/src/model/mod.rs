@@ -12,5 +12,6 @@ pub(crate) mod grant;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod node_set;
+pub(crate) mod radio_keys;
 pub(crate) mod send_options;
 pub(crate) mod weather;

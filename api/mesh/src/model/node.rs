@@ -270,6 +270,8 @@ pub(crate) enum NodeMessage {
     DeliverWithOptions(DeliveryRequest, SendOptions),
     /// Resends the radio's next held message, if a resend is due. A timer sends this message.
     ResendHeld,
+    /// The account with this name has accepted this key for the radio.
+    KeyAccepted(String, [u8; 32]),
 }
 impl Row for NodeMessage {
     const ADDITIONS: &'static [Since] =

@@ -17,6 +17,8 @@ pub(crate) struct SendOptions {
     pub(crate) reply_to: Option<u32>,
     /// Whether this plaintext message is an emoji reaction to the message `reply_to`.
     pub(crate) is_reaction: bool,
+    /// The key that the sender's account uses for the radio. `None` means the radio's pinned key.
+    pub(crate) radio_key: Option<[u8; 32]>,
 }
 
 impl SendOptions {

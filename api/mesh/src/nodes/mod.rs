@@ -2,11 +2,15 @@
 
 mod gateway_selection;
 pub(crate) mod held_messages;
+pub(crate) mod key_changes;
+pub(crate) mod key_routes;
 mod opt_out;
 pub(crate) mod radio_delivery;
+pub(crate) mod radio_keys;
 mod reply_target;
 pub(crate) mod routes;
 
+#[cfg(test)]
 pub(crate) use opt_out::apply_command;
 pub(crate) use radio_delivery::NodeHandler;
 pub(crate) use reply_target::find_reply_target;

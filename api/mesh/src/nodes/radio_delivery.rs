@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     gateway_selection::{assign_next_gateway, send_job},
     held_messages::{self, MAX_RESEND_ATTEMPTS},
+    radio_keys,
 };
 use crate::{
     model::{
@@ -132,8 +133,7 @@ pub(crate) struct RadioIdentity {
 /// identity. Returns `None` if the node number belongs to an account, because no radio may
 /// impersonate an account.
 ///
-/// The first public key that the radio announces is never replaced, because anyone with the channel
-/// key can forge an announcement.
+/// An announcement never replaces the radio's first public key; see [`radio_keys`].
 pub(crate) fn record_heard(
     txn: &mut Transaction<'_>,
     payload: &UplinkPayload,
@@ -158,7 +158,7 @@ pub(crate) fn record_heard(
     };
     let is_gateway = node.heard_by.iter().any(is_self_report);
     let has_other_key =
-        |existing: &NodeUser, user: &NodeUser| existing.key.is_some() && existing.key != user.key;
+        |existing: &NodeUser, user: &NodeUser| radio_keys::is_other_key(existing.key, user.key);
     // If this radio is a gateway, other gateways may report it without its name. Such a report must
     // not erase the stored name.
     let would_lose_name =
@@ -213,6 +213,7 @@ pub(crate) fn record_heard(
 fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
+        radio_keys::expire(txn)?;
         match BLOCKED_NODES.list(txn)?.is_empty() {
             true => txn.delete(""),
             false => txn.put(
@@ -321,7 +322,7 @@ fn on_routing_error(
     let reason = match error {
         PKI_UNKNOWN_KEY => FailureReason::KeyUnknown,
         MAX_RETRANSMIT => FailureReason::NoAcknowledgement,
-        error if DECRYPT_ERRORS.contains(&error) => FailureReason::NotReadable,
+        error if DECRYPT_ERRORS.contains(&error) => radio_keys::decryption_failure(txn, &delivery)?,
         _ => FailureReason::Rejected,
     };
     abandon_delivery(txn, delivery, reason);
@@ -375,7 +376,7 @@ fn on_delivery_request(
         {
             Some(FailureReason::EncryptionRequired)
         }
-        () => None,
+        () => radio_keys::check_admission(txn, &request, options.radio_key)?,
     };
     let mut delivery = PendingDelivery::new(request, options);
     if reason.is_some() {
@@ -611,6 +612,11 @@ impl EntityHandler for NodeHandler {
             NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
             NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
             NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
+            NodeMessage::KeyAccepted(account, key) => {
+                for delivery in radio_keys::outdated_deliveries(txn, &account, key)? {
+                    abandon_delivery(txn, delivery, FailureReason::KeyChanged);
+                }
+            }
             NodeMessage::ExpireRadio => expire_radio(txn)?,
             NodeMessage::AccountDeleted => {
                 let node: NodeRow = txn.get("")?.unwrap_or_default();

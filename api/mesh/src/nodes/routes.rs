@@ -2,23 +2,27 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use axum::{extract::State, response::IntoResponse as _};
+use axum::{Extension, extract::State, response::IntoResponse as _};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
-    api::{Radio, RadioList},
+    api::{AnnouncedRadioKey, Radio, RadioDetails, RadioList},
 };
 use heliograph_server::{HttpResponse, Json, Problem};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
+    auth::VerifiedToken,
     cluster::ClusterClient,
     codes, gateways,
+    messages::accepted_keys,
     model::{
+        account::{AccountRow, account_entity},
         gateway::{gateway_entity, gateway_list_entity},
         node::{GeoPosition, NodeRow, NodeUser, node_entity},
+        radio_keys::{AcceptedKeysRow, RadioKeysRow, RadioTraits},
     },
     request::NodePath,
 };
@@ -36,6 +40,7 @@ struct RadioSummary {
     gateway_count: usize,
     position: Option<GeoPosition>,
     supports_text: bool,
+    traits: RadioTraits,
 }
 
 impl RadioSummary {
@@ -50,6 +55,8 @@ impl RadioSummary {
             hops: self.hops,
             gateways: self.gateway_count,
             supports_text: self.supports_text,
+            is_unmessagable: self.traits.is_unmessagable,
+            is_licensed: self.traits.is_licensed,
             position: self.position.map(|at| [at.latitude, at.longitude].map(degrees)),
         }
     }
@@ -90,7 +97,8 @@ impl NodeService {
                 let (last_heard_ms, hops) = (neighbor.last_heard_ms, neighbor.hops);
                 let (user, supports_text) = (neighbor.user, false);
                 let summary = RadioSummary {
-                    user,
+                    user: user.clone(),
+                    traits: neighbor.traits,
                     last_heard_ms,
                     hops,
                     gateway_count: 0,
@@ -102,6 +110,9 @@ impl NodeService {
                 // packet from the radio most recently.
                 if node.position.is_none() || last_heard_ms > node.last_heard_ms {
                     node.position = neighbor.position.or(node.position);
+                }
+                if last_heard_ms > node.last_heard_ms {
+                    (node.user, node.traits) = (user, neighbor.traits);
                 }
                 node.last_heard_ms = node.last_heard_ms.max(last_heard_ms);
                 node.hops = node.hops.min(hops);
@@ -122,6 +133,7 @@ impl NodeService {
 )]
 pub(crate) async fn list_nodes(
     State(service): State<Arc<NodeService>>,
+    Extension(token): Extension<VerifiedToken>,
 ) -> Result<HttpResponse, Problem> {
     // Hold the lock while rebuilding the cached list of radios, so that concurrent requests
     // wait for the result instead of each rebuilding the list.
@@ -135,36 +147,83 @@ pub(crate) async fn list_nodes(
         }
     };
     drop(cache);
-    Ok(Json(&*nodes).into_response())
+    let accepted =
+        service.cluster.read(&account_entity(&token.account), AcceptedKeysRow::load).await?;
+    let mut nodes = Arc::unwrap_or_clone(nodes);
+    for radio in &mut nodes.nodes {
+        if let Some(key) = accepted.get(radio.node_id.0) {
+            radio.public_key = Some(STANDARD.encode(key));
+        }
+    }
+    Ok(Json(nodes).into_response())
 }
 
-/// Returns a publicly listed radio.
+/// Returns a radio with its announced keys.
+///
+/// The radio must be listed publicly, or must have exchanged messages with the account.
 #[utoipa::path(
     get, path = "/api/v1/mesh/nodes/{node_id}", tag = "Mesh", operation_id = "get_radio",
     params(NodePath),
     responses(
-        (status = 200, description = "The radio", body = Radio),
+        (status = 200, description = "The radio", body = RadioDetails),
         codes::NODE_UNKNOWN, codes::VALIDATION_FAILED,
     ),
 )]
 pub(crate) async fn get_node(
     State(service): State<Arc<NodeService>>,
+    Extension(token): Extension<VerifiedToken>,
     NodePath(number): NodePath,
-) -> Result<Json<Radio>, Problem> {
-    let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-    let radio = service.cluster.read(&node_entity(number), read).await?;
-    let radio = radio.unwrap_or_default();
-    let user = radio.user.filter(NodeUser::is_public);
-    let (Some(user), Some(last)) = (user, radio.heard_by.first()) else {
+) -> Result<Json<RadioDetails>, Problem> {
+    Ok(Json(read_radio(&service.cluster, &token.account, number).await?))
+}
+
+/// Returns a radio as the account sees it.
+pub(super) async fn read_radio(
+    cluster: &ClusterClient,
+    account: &str,
+    number: u32,
+) -> Result<RadioDetails, Problem> {
+    let read = |txn: &mut Transaction<'_>| {
+        Ok::<_, TxnError>((txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?))
+    };
+    let (radio, keys) = cluster.read(&node_entity(number), read).await?;
+    let (Some(user), Some(last)) = (radio.user, radio.heard_by.first()) else {
         return Err(codes::NODE_UNKNOWN.into());
     };
+    let is_public = user.is_public();
+    let read = |txn: &mut Transaction<'_>| {
+        let own_node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
+        let is_visible = is_public || accepted_keys::is_contact(txn, number)?;
+        Ok::<_, TxnError>((is_visible, own_node, AcceptedKeysRow::load(txn)?))
+    };
+    let (true, own_node, accepted) = cluster.read(&account_entity(account), read).await? else {
+        return Err(codes::NODE_UNKNOWN.into());
+    };
+    let key = accepted.get(number).or(user.key);
+    let new_key =
+        keys.newer_than(key).filter(|entry| entry.last_heard_ms > accepted.chosen_at_ms(number));
     let radio = RadioSummary {
-        user,
+        user: NodeUser { key, ..user },
         last_heard_ms: last.at_ms,
         hops: last.rx.hops,
         gateway_count: radio.heard_by.len(),
-        position: radio.position,
+        position: radio.position.filter(|_| is_public),
         supports_text: radio.heard_by.iter().any(|sighting| sighting.supports_text),
+        traits: own_node.map_or(keys.traits, |node| keys.traits_for(node.number)),
     };
-    Ok(Json(radio.into_radio(number)))
+    Ok(RadioDetails {
+        radio: radio.into_radio(number),
+        new_public_key: new_key.map(|entry| STANDARD.encode(entry.key)),
+        announced_keys: announced_keys(&keys),
+    })
+}
+
+/// Converts a radio's announced keys to their form in the API.
+pub(super) fn announced_keys(row: &RadioKeysRow) -> Vec<AnnouncedRadioKey> {
+    let keys = row.keys.iter().map(|entry| AnnouncedRadioKey {
+        public_key: STANDARD.encode(entry.key),
+        first_heard: entry.first_heard_ms / 1000,
+        last_heard: entry.last_heard_ms / 1000,
+    });
+    keys.collect()
 }

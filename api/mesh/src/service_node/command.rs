@@ -61,7 +61,7 @@ impl RadioCommand {
             }
             Self::Start(None) if !accepts_web_users => {
                 "Not done: send START to the node \"STOP ends web messages\", where you sent \
-                 STOP."
+                 STOP. If this radio was reset since, ask the operator to forget its old key."
                     .into()
             }
             Self::Stop(None) => "Done: all web users are blocked. Send START to undo.".into(),

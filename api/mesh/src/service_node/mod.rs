@@ -23,7 +23,7 @@ use crate::{
         message::PacketContent,
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
     },
-    nodes::{self, radio_delivery::ClaimError},
+    nodes::{self, key_changes, radio_delivery::ClaimError, radio_keys::KnownKeys},
 };
 
 /// The name that radios show for the relay's own mesh node. The name also tells radio users how to
@@ -94,6 +94,14 @@ impl ServiceIdentity {
     }
 }
 
+/// The packet that contains a command.
+struct CommandSource<'a> {
+    radio: u32,
+    content: &'a PacketContent,
+    /// The radio key that decrypted the packet, or `None` for plaintext.
+    key: Option<[u8; 32]>,
+}
+
 /// Executes the commands of radio users and replies to them.
 pub(crate) struct ServiceNode {
     cluster: Arc<ClusterClient>,
@@ -146,15 +154,18 @@ impl ServiceNode {
     pub(crate) async fn on_encrypted_command(
         &self,
         from: u32,
-        key: Option<[u8; 32]>,
+        keys: &KnownKeys,
         content: &PacketContent,
     ) -> Result<Option<u32>, ClusterError> {
         let service = self.identity().await?;
-        let Some(shared_key) = key.and_then(|key| service.key.shared_key(&key).ok()) else {
-            return Ok(None);
+        let decrypt = |key: &[u8; 32]| {
+            let shared_key = service.key.shared_key(key).ok()?;
+            let data =
+                shared_key.decrypt(&content.payload, NodeNum(from), content.packet_id).ok()?;
+            Some((*key, shared_key, data))
         };
-        let decrypted = shared_key.decrypt(&content.payload, NodeNum(from), content.packet_id);
-        let Ok(data) = decrypted else { return Ok(None) };
+        let decrypted = keys.pinned.iter().chain(&keys.others).find_map(decrypt);
+        let Some((key, shared_key, data)) = decrypted else { return Ok(None) };
         if let Some(text) = data.as_text() {
             let own_number = NodeNum(service.number);
             let encrypt = |text: &str, packet_ids: &[u32]| {
@@ -169,7 +180,8 @@ impl ServiceNode {
                 };
                 packet_ids.iter().map(encrypt).collect()
             };
-            self.execute_command(RadioCommand::parse(text), (from, content), encrypt).await?;
+            let source = CommandSource { radio: from, content, key: Some(key) };
+            self.execute_command(RadioCommand::parse(text), source, encrypt).await?;
         }
         // Use a new id for each acknowledgment, because radios drop packets whose ids they have
         // seen.
@@ -197,7 +209,8 @@ impl ServiceNode {
                 text.to_owned(),
             )]
         };
-        self.execute_command(command, (from, content), build_reply).await?;
+        let source = CommandSource { radio: from, content, key: None };
+        self.execute_command(command, source, build_reply).await?;
         Ok(true)
     }
 
@@ -206,10 +219,10 @@ impl ServiceNode {
     async fn execute_command(
         &self,
         command: RadioCommand,
-        (from, content): (u32, &PacketContent),
+        CommandSource { radio: from, content, key }: CommandSource<'_>,
         build_reply: impl FnOnce(&str, &[u32]) -> Vec<PacketContent>,
     ) -> Result<(), ClusterError> {
-        let (packet_id, is_encrypted) = (content.packet_id, content.is_encrypted);
+        let packet_id = content.packet_id;
         let step_key = |name| {
             self.cluster.entities.derive_idempotency_key(
                 SERVICE_ACCOUNT,
@@ -217,7 +230,7 @@ impl ServiceNode {
             )
         };
         let apply = |txn: &mut Transaction<'_>| {
-            nodes::apply_command(txn, packet_id, command.block_change(), is_encrypted)
+            key_changes::apply_command(txn, key, packet_id, command.block_change())
         };
         let (idempotency_key, deadline) = (step_key("obey")?, self.cluster.deadline());
         let accepts_web_users = self

@@ -8,6 +8,7 @@ mod billing;
 mod bridge;
 mod channels;
 mod idempotency;
+mod identity;
 mod integrations;
 mod json_bridge;
 mod messaging;

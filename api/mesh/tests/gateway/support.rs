@@ -111,6 +111,12 @@ impl MeshTestNode {
         send_json(self.admin_addr, request.body(Full::from(body.to_string())).unwrap()).await
     }
 
+    /// Sends a DELETE request to the admin API and returns the status and JSON body.
+    pub async fn admin_delete(&self, path: &str) -> (u16, Value) {
+        let request = Request::delete(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
+        send_json(self.admin_addr, request.body(Full::default()).unwrap()).await
+    }
+
     /// Sends a GET request to the admin API, asserts status 200 and returns the JSON body.
     pub async fn admin_get(&self, path: &str) -> Value {
         let request = Request::get(format!("/admin/v1/mesh/{path}")).header("host", "localhost");

@@ -7,6 +7,7 @@
 //! - `packet_builder`: construction of outgoing packets.
 //! - `channel`: encryption with a shared channel key.
 //! - `pki`: end-to-end encryption between two nodes.
+//! - `contact`: the contact links of the Meshtastic apps.
 //! - `hops`: changes the hop limit of an encoded envelope.
 //! - `stream`: the serial and TCP protocol between a radio and an application.
 //! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
@@ -36,6 +37,7 @@
 
 pub mod api;
 mod channel;
+mod contact;
 mod hops;
 mod messages;
 mod node_num;
@@ -46,6 +48,7 @@ pub mod stream;
 mod telemetry;
 
 pub use channel::{Channel, KeyTooLong};
+pub use contact::SharedContact;
 pub use hops::with_hops;
 pub use messages::{
     Data, Envelope, Packet, Payload, PortNum, Position, Routing, RoutingError, User,
@@ -54,6 +57,7 @@ pub use node_num::{NodeNum, ParseNodeNumError};
 pub use packet_builder::{PacketBuilder, packet_priority};
 pub use pki::{
     PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
+    is_weak_key,
 };
 pub use telemetry::Environment;
 

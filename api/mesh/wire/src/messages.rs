@@ -12,6 +12,11 @@ use crate::{MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES, MalformedPacket, NodeNum};
 /// fields.
 const MAX_DATA_BYTES: usize = MAX_PAYLOAD_BYTES + 128;
 
+/// The role of a node that does not forward the packets of other nodes.
+const ROLE_CLIENT_MUTE: i32 = 1;
+/// The roles of unattended nodes: router, repeater, tracker, sensor, TAK tracker and late router.
+const UNATTENDED_ROLES: [i32; 6] = [2, 4, 5, 6, 10, 11];
+
 /// An MQTT message that wraps a mesh packet with its channel and gateway.
 #[derive(Clone, PartialEq, Message)]
 pub struct Envelope {
@@ -389,6 +394,24 @@ impl User {
             public_key: Bytes::copy_from_slice(public_key),
             ..Self::default()
         }
+    }
+
+    /// Creates the node info of a node without a radio. Such a node reads messages, but forwards no
+    /// packets.
+    pub fn virtual_node(
+        number: NodeNum,
+        long_name: &str,
+        short_name: &str,
+        public_key: &[u8],
+    ) -> Self {
+        let user = Self::new(number, long_name, short_name, public_key);
+        Self { role: ROLE_CLIENT_MUTE, is_unmessagable: Some(false), ..user }
+    }
+
+    /// Returns `true` if messages to the node are not read. Older firmware does not send the field
+    /// `is_unmessagable`, and then the role decides.
+    pub fn is_unattended(&self) -> bool {
+        self.is_unmessagable.unwrap_or_else(|| UNATTENDED_ROLES.contains(&self.role))
     }
 
     /// Returns the node's name. Drops a trailing partial character, because nodes truncate names by

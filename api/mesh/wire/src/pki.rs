@@ -65,6 +65,12 @@ impl SecretKey {
     }
 }
 
+/// Returns `true` if `key` is a low-order point, such as 32 zero bytes, and cannot be used.
+pub fn is_weak_key(key: &[u8; PUBLIC_KEY_BYTES]) -> bool {
+    // The result is the same for every secret key.
+    SecretKey::new([1; 32]).shared_key(key).is_err()
+}
+
 /// The symmetric key for messages between two nodes.
 #[derive(Clone)]
 pub struct SharedKey(Zeroizing<[u8; 32]>);

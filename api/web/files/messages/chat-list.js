@@ -2,7 +2,8 @@
 
 import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
-import { renderStatus, formatLastHeard, formatTime } from "./format.js";
+import { renderStatus, formatLastHeard, formatTime, reasonMessage } from "./format.js";
+import { OWN_KEY_CHANGED } from "./mailbox.js";
 
 // Interval between reloads of the list.
 const POLL_INTERVAL_MS = 60_000;
@@ -65,8 +66,13 @@ export function initChatList(mailbox) {
   };
   const renderConnectionStatus = () => {
     const { lastError } = mailbox;
+    const describe = ({ code, message }) => (code === OWN_KEY_CHANGED ? reasonMessage(code) : message);
     const isOnline = navigator.onLine && !lastError;
-    $("#connection-status").textContent = isOnline ? "" : lastError?.isFinal ? lastError.message : translate("offline");
+    $("#connection-status").textContent = isOnline
+      ? ""
+      : lastError?.isFinal
+        ? describe(lastError)
+        : translate("offline");
   };
   searchInput.oninput = render;
   for (const type of ["nodes", "messages", "deleted", "seen"]) mailbox.addEventListener(type, render);

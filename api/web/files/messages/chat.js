@@ -3,6 +3,7 @@
 import { $, runAction, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { PENDING_STATES } from "./mailbox.js";
+import { chooseKey } from "./radio-keys.js";
 import {
   renderStatus,
   reasonMessage,
@@ -19,6 +20,8 @@ const MAX_VISIBLE_MESSAGES = 200;
 // After this failure, offer to send unencrypted. The radio may ignore packets that came over the
 // internet.
 const NO_ACKNOWLEDGEMENT = "no_acknowledgement";
+// After these failures, the user reviews a radio's new key before the message is sent again.
+const KEY_FAILURES = ["key_changed", "new_key", "not_readable"];
 // Within this distance of the bottom, the list keeps scrolling to new messages.
 const SCROLL_THRESHOLD_PX = 80;
 
@@ -51,7 +54,10 @@ function renderMessage(mailbox, message) {
   else if (is_late) item.append(createElement("small", translate("delivery_delayed")));
   if (state === "FAILED" && text) {
     const resendButton = createElement("button", translate("resend"), "secondary");
-    resendButton.onclick = () => mailbox.resend(message);
+    resendButton.onclick = async () => {
+      const needsKey = KEY_FAILURES.includes(reason) && mailbox.hasNewKey(message.node_id);
+      if (!needsKey || (await chooseKey(mailbox, message.node_id))) mailbox.resend(message);
+    };
     item.append(resendButton);
     const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
     if (reason === NO_ACKNOWLEDGEMENT && !message.isClear && radio?.takes_texts) {
@@ -104,18 +110,24 @@ export function initChat(mailbox) {
     $("button", form).disabled = !length || length > limit;
   };
   const renderRadio = () => {
-    const radio = mailbox.nodes.find(({ node_id }) => node_id === nodeId) ?? { long_name: nodeId };
+    const radio = mailbox.radio(nodeId);
     const details = [formatLastHeard(radio), radio.hops > 0 && translate("hops", { count: radio.hops })];
     $("#radio-name").textContent = radio.long_name;
     $("#last-heard").textContent = details.filter(Boolean).join(" · ");
     input.ariaLabel = translate("compose_to", { peer: radio.long_name });
     const isBlocked = mailbox.blocked.has(nodeId);
     isPlaintext = mailbox.usesPlaintext(radio);
-    const canSend = Boolean(radio.public_key || isPlaintext);
-    form.hidden = !canSend || isBlocked;
-    $("#no-key-notice").hidden = canSend || isBlocked;
+    const hasKey = Boolean(mailbox.currentKey(nodeId));
+    const restriction = radio.is_unmessagable
+      ? "radio_unmessagable"
+      : radio.is_licensed && !isPlaintext && "radio_licensed";
+    form.hidden = !(hasKey || isPlaintext) || isBlocked || Boolean(restriction);
+    $("#no-key-notice").hidden = hasKey || isPlaintext || isBlocked || Boolean(restriction);
+    $("#restriction-notice").hidden = !restriction || isBlocked;
+    $("#restriction-notice").textContent = restriction ? reasonMessage(restriction) : "";
+    $("#new-key-notice").hidden = !mailbox.hasNewKey(nodeId) || isBlocked;
     $("#plaintext-notice").hidden = !isPlaintext || form.hidden;
-    plaintextButton.hidden = !(radio.takes_texts && radio.public_key);
+    plaintextButton.hidden = !(radio.takes_texts && hasKey);
     plaintextButton.ariaPressed = String(isPlaintext);
     updateByteCounter();
     $("#blocked-notice").hidden = !isBlocked;
@@ -134,6 +146,12 @@ export function initChat(mailbox) {
       await runAction(button, action, ({ message }) => alert(message));
       renderRadio();
     };
+  };
+  // The chat keeps working with the stored data if the request fails.
+  const reloadRadio = () => mailbox.loadRadio(nodeId).catch(() => {});
+  $("#show-keys").onclick = $("#new-key-notice button").onclick = () => {
+    $("#chat-menu").open = false;
+    chooseKey(mailbox, nodeId);
   };
   bindMenuAction(blockButton, () => mailbox.setBlocked(nodeId, !mailbox.blocked.has(nodeId)));
   bindMenuAction(plaintextButton, () => mailbox.setPlaintext(nodeId, !isPlaintext));
@@ -172,6 +190,7 @@ export function initChat(mailbox) {
     list.replaceChildren();
     input.value = drafts.get(nodeId) ?? "";
     renderRadio();
+    reloadRadio();
     showMessages(mailbox.chatMessages(nodeId).slice(-MAX_VISIBLE_MESSAGES));
     scrollToBottom();
   };
@@ -190,7 +209,17 @@ export function initChat(mailbox) {
     updateByteCounter();
     input.focus();
   };
-  mailbox.addEventListener("nodes", () => nodeId && renderRadio());
+  mailbox.addEventListener("nodes", () => {
+    if (!nodeId) return;
+    renderRadio();
+    reloadRadio();
+  });
+  mailbox.addEventListener("radio", ({ detail }) => detail === nodeId && renderRadio());
+  // A received or failed message may mean that the radio has a new key or takes replies now.
+  mailbox.addEventListener("messages", ({ detail }) => {
+    const isNews = ({ node_id, state }) => node_id === nodeId && ["RECEIVED", "FAILED"].includes(state);
+    if (detail.some(isNews)) reloadRadio();
+  });
   mailbox.addEventListener("deleted", ({ detail }) => {
     for (const id of detail) {
       items.get(id)?.remove();

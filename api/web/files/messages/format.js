@@ -43,6 +43,10 @@ const REASON_MESSAGES = {
   quota_exceeded: translate("reason_quota_exceeded"),
   node_not_allowed: translate("reason_not_in_plan"),
   new_key: translate("reason_key_changed"),
+  key_changed: translate("reason_old_key"),
+  own_key_changed: translate("reason_own_key_changed"),
+  radio_unmessagable: translate("reason_unmessagable"),
+  radio_licensed: translate("reason_licensed"),
   text_blocked: translate("reason_text_blocked"),
   // Error codes of release 0.2. Messages stored in the browser may still contain them.
   packet_used: translate("reason_packet_id_in_use"),

@@ -28,6 +28,8 @@ export const UNSENT = "WRITTEN";
 export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED"];
 // Failure reason when a radio's key has changed, because it was reset or is being impersonated.
 const NEW_KEY = "new_key";
+// Error code when another client has replaced the key of the account's own mesh node.
+export const OWN_KEY_CHANGED = "own_key_changed";
 
 // Truncates a name to the maximum length without splitting a character.
 function truncateName(name) {
@@ -66,6 +68,8 @@ export class Mailbox extends EventTarget {
     this.messages = new Map(messages.map((message) => [message.message_id, message]));
     Object.assign(this, { after, clear, nodes, orders, seen, trusted });
     this.blocked = new Set();
+    // The radios whose chats were opened, with their announced keys, by node id.
+    this.details = new Map();
   }
 
   // Loads the account stored in this browser. Returns undefined if there is none.
@@ -104,10 +108,17 @@ export class Mailbox extends EventTarget {
   async ensureRegistered() {
     const { account, relay } = this;
     const remote = await relay.request("GET", "account");
+    this.checkOwnKey(remote);
     await this.updateAccount({
       name: remote.name ?? account.name,
       nodeId: remote.node_id ?? (await this.registerNode(account.name)),
     });
+  }
+
+  // Throws if radios know the account under a key that this browser does not have.
+  checkOwnKey({ public_key }) {
+    if (!public_key || public_key === this.account.node.publicKey) return;
+    throw Object.assign(new Error("the account's key has changed"), { code: OWN_KEY_CHANGED, isFinal: true });
   }
 
   async registerNode(name) {
@@ -158,7 +169,7 @@ export class Mailbox extends EventTarget {
     const path = `messages/changes?after=${this.after}&wait=${wait}`;
     const { messages, after } = await this.relay.request("GET", path, undefined, 1000 * wait);
     const decrypted = await Promise.all(messages.map((message) => this.decryptMessage(message)));
-    await this.saveMessages(decrypted, { after, trusted: this.trusted });
+    await this.saveMessages(decrypted, { after });
     this.after = after;
   }
 
@@ -281,10 +292,61 @@ export class Mailbox extends EventTarget {
     return (this.trusted[nodeId] ??= publicKey) === publicKey;
   }
 
+  // Returns what is known about a radio, which need not be listed publicly.
+  radio(nodeId) {
+    const [details, listed] = [this.details.get(nodeId), this.nodes.find(({ node_id }) => node_id === nodeId)];
+    const { public_key, is_unmessagable, is_licensed } = details ?? listed ?? {};
+    const radio = { node_id: nodeId, ...details, ...listed, public_key, is_unmessagable, is_licensed };
+    return { ...radio, long_name: radio.long_name || nodeId };
+  }
+
+  // Returns the key that this browser trusts for a radio.
+  currentKey(nodeId) {
+    return this.trusted[nodeId] ?? this.radio(nodeId).public_key;
+  }
+
+  // Returns whether the relay reports a key for a radio that the user has not reviewed.
+  hasNewKey(nodeId) {
+    const { public_key, new_public_key } = this.details.get(nodeId) ?? {};
+    return [public_key, new_public_key].some((key) => key && key !== this.currentKey(nodeId));
+  }
+
+  async loadRadio(nodeId) {
+    await this.updateRadio(await this.relay.request("GET", `nodes/${nodeId}`));
+  }
+
+  // Uses `publicKey` for all further messages to a radio.
+  async acceptKey(nodeId, publicKey) {
+    const radio = await this.relay.request("PUT", `nodes/${nodeId}/key`, { public_key: publicKey });
+    this.trusted[nodeId] = radio.public_key;
+    await this.updateRadio(radio);
+  }
+
+  // Stores a radio's keys, and checks the radio's unreadable and unverified messages against them.
+  async updateRadio(radio) {
+    const { node_id, public_key } = radio;
+    this.details.set(node_id, radio);
+    const received = this.chatMessages(node_id).filter(({ direction, sealed }) => direction === "in" && sealed);
+    if (public_key && received.length) this.trusted[node_id] ??= public_key;
+    const changed = [];
+    for (const message of received) {
+      if (message.isOfNewKey && (message.radioKey ?? message.public_key) === this.trusted[node_id]) {
+        changed.push({ ...message, isOfNewKey: false });
+      } else if (message.text === undefined) {
+        const decrypted = await this.decryptMessage(message);
+        if (decrypted.text !== undefined) changed.push(decrypted);
+      }
+    }
+    // The user may have deleted a message in the meantime.
+    const remaining = changed.filter(({ message_id }) => this.messages.has(message_id));
+    await this.saveMessages(remaining, { trusted: this.trusted });
+    this.emit("radio", node_id);
+  }
+
   // Returns whether messages to a radio are sent unencrypted, because the user chose that or the
   // radio's key is unknown.
-  usesPlaintext({ node_id, public_key, takes_texts }) {
-    return Boolean(takes_texts && (this.clear[node_id] || !public_key));
+  usesPlaintext({ node_id, takes_texts }) {
+    return Boolean(takes_texts && (this.clear[node_id] || !this.currentKey(node_id)));
   }
 
   async setPlaintext(nodeId, isPlaintext) {
@@ -298,19 +360,27 @@ export class Mailbox extends EventTarget {
   async decryptMessage(message) {
     if (!message.sealed) return { ...message, isClear: true };
     const cached = this.messages.get(message.message_id);
-    if (cached?.text !== undefined) return { ...message, text: cached.text, isOfNewKey: cached.isOfNewKey };
-    // A message to a radio that has not been discovered yet has no public key.
-    if (!message.public_key) return message;
-    const hasNewKey = !this.checkKey(message.node_id, message.public_key);
-    try {
-      const key = await deriveSharedKey(this.account.node.privateKey, fromBase64(message.public_key));
-      const sender = message.direction === "out" ? this.account.nodeId : message.node_id;
-      const { packet_id, payload } = message.sealed;
-      const plaintext = await decrypt(key, packet_id, nodeNumber(sender), fromBase64(payload));
-      return { ...message, text: decodeText(plaintext), isOfNewKey: hasNewKey };
-    } catch {
-      return message;
+    if (cached?.text !== undefined) {
+      return { ...message, text: cached.text, isOfNewKey: cached.isOfNewKey, radioKey: cached.radioKey };
     }
+    const { node_id, direction, public_key, other_public_keys = [] } = message;
+    const trustedKey = this.trusted[node_id] ?? public_key ?? this.currentKey(node_id);
+    // A message can arrive before the announcement of its key, so also try the radio's latest keys.
+    const announced = this.radio(node_id).announced_keys?.map((key) => key.public_key) ?? [];
+    const keys = new Set([public_key, trustedKey, ...other_public_keys, ...announced].filter(Boolean));
+    const sender = nodeNumber(direction === "out" ? this.account.nodeId : node_id);
+    const { packet_id, payload } = message.sealed;
+    for (const radioKey of keys) {
+      try {
+        const key = await deriveSharedKey(this.account.node.privateKey, fromBase64(radioKey));
+        const plaintext = await decrypt(key, packet_id, sender, fromBase64(payload));
+        const isOfNewKey = direction === "in" && radioKey !== trustedKey;
+        return { ...message, text: decodeText(plaintext), radioKey, isOfNewKey };
+      } catch {
+        // The message was encrypted with another key.
+      }
+    }
+    return message;
   }
 
   async enqueue(nodeId, text, isPlaintext = false) {
@@ -320,9 +390,8 @@ export class Mailbox extends EventTarget {
     this.send(message);
   }
 
-  // Sends a failed message again. Resending after a key change accepts the radio's new key.
-  resend({ node_id, text, reason, isClear: isPlaintext }) {
-    if (reason === NEW_KEY) delete this.trusted[node_id];
+  // Sends a failed message again.
+  resend({ node_id, text, isClear: isPlaintext }) {
     return this.enqueue(node_id, text, isPlaintext);
   }
 
@@ -362,7 +431,9 @@ export class Mailbox extends EventTarget {
   // before they are sent, so that retries are idempotent.
   async encryptMessage(message) {
     if (message.packets) return { sealed: message.packets };
-    const radio = await this.relay.request("GET", `nodes/${message.node_id}`);
+    const get = (path) => this.relay.request("GET", path);
+    const [radio, account] = await Promise.all([`nodes/${message.node_id}`, "account"].map(get));
+    this.checkOwnKey(account);
     const isTrusted = this.checkKey(message.node_id, radio.public_key);
     await store.put({ trusted: this.trusted });
     if (!isTrusted) return undefined;

@@ -3,6 +3,7 @@
 import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
 import { initAccountDialog } from "./account.js";
+import { initContactDialog } from "./contact.js";
 import { Mailbox } from "./mailbox.js";
 import { initMap } from "./map.js";
 import { initChatList } from "./chat-list.js";
@@ -60,6 +61,7 @@ async function start() {
   navigator.storage.persist();
   initAccountDialog(mailbox);
   initChatList(mailbox);
+  initContactDialog(mailbox);
   initMap(mailbox);
   initPlanDialog(mailbox);
   initChat(mailbox);

@@ -25,10 +25,29 @@ pub(super) enum MeshCommand {
     /// Show the delivery status of a message between a web user and a Meshtastic radio, without its
     /// content
     Message(MessageArgs),
+    /// Forget the public key of a Meshtastic radio that was reset
+    ///
+    /// The cluster then pins the next key that is announced for the radio. Web users who have
+    /// already written to the radio still have to accept the new key themselves.
+    ForgetKey(ForgetKeyArgs),
     /// List the subscription orders that are unpaid, only partly paid, or overpaid
     Orders(ListArgs),
     /// List webhooks whose deliveries are failing
     Webhooks(ListArgs),
+}
+
+/// Arguments of `mesh forget-key`.
+#[derive(Debug, Args)]
+pub(super) struct ForgetKeyArgs {
+    /// Meshtastic node id of the radio, quoted for the shell, such as '!a1b2c3d4'
+    #[arg(value_name = "NODE")]
+    pub(super) node: String,
+    /// Public key to pin instead, in Base64, as shown in the Meshtastic app of the radio's owner
+    #[arg(long, value_name = "KEY")]
+    pub(super) replace_with: Option<String>,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
 }
 
 /// Arguments of `mesh refund`.

@@ -1,6 +1,7 @@
 //! `heliograph mesh`: manages Meshtastic gateways and the plans of web users through the admin API.
 
 mod args;
+mod forget_key;
 
 use heliograph_mesh_wire::api::GatewayCredentials;
 use serde_json::json;
@@ -39,6 +40,7 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
         MeshCommand::Grant(args) => block_on(grant_plan(args)),
         MeshCommand::Refund(args) => block_on(refund(args)),
         MeshCommand::Message(args) => block_on(show_message(args)),
+        MeshCommand::ForgetKey(args) => block_on(forget_key::run(args)),
         MeshCommand::Orders(args) => block_on(list_orders(args)),
         MeshCommand::Webhooks(args) => block_on(list_failing_webhooks(args)),
     }

@@ -159,7 +159,12 @@ fn message_moves_from_pending_to_delivered() {
 #[test]
 fn send_options_reach_gateway_queue() {
     let mut mesh = Fixture::new(&[9]);
-    let options = SendOptions { priority: Priority::High, reply_to: Some(7), is_reaction: true };
+    let options = SendOptions {
+        priority: Priority::High,
+        reply_to: Some(7),
+        is_reaction: true,
+        radio_key: None,
+    };
     let contents = vec![PacketContent::encrypted(5, vec![7; 40])];
     let requests = [ValidatedSend { id: "m".into(), to: RADIO, contents, hops: 3, options }];
     let send = |txn: &mut Transaction<'_>| send(txn, ("alice", &mesh.1), &requests);
@@ -304,6 +309,7 @@ fn duplicate_inbound_message_is_stored_once() {
     let mut mesh = Fixture::new(&[9]);
     let inbound = |gateway| InboundMessage {
         from: RADIO,
+        other_keys: Vec::new(),
         key: Some([2; 32]),
         content: PacketContent::encrypted(77, vec![1; 20]),
         rx: RxMetadata { gateway, hops: 2, rssi: -100, snr: 1.0 },
@@ -334,7 +340,8 @@ fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
     let is_acknowledged = |mesh: &mut Fixture, packet| {
         let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
         let content = PacketContent::encrypted(packet, vec![1; 20]);
-        let inbound = InboundMessage { from: RADIO, key: None, content, rx };
+        let inbound =
+            InboundMessage { from: RADIO, other_keys: Vec::new(), key: None, content, rx };
         let received = mesh
             .0
             .transact(&account_entity("alice"), |txn| receive(txn, &free, WEB_USER, &inbound));
@@ -427,6 +434,7 @@ fn block_by_either_side_stops_messages() {
     assert_eq!(mesh.send("d", &[8]), Err(SendError::Blocked));
     let inbound = InboundMessage {
         from: RADIO,
+        other_keys: Vec::new(),
         key: None,
         content: PacketContent::encrypted(77, vec![1; 20]),
         rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
@@ -577,6 +585,7 @@ fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
     let mut receive = |payload: u8, packet| {
         let inbound = InboundMessage {
             from: RADIO,
+            other_keys: Vec::new(),
             key: None,
             content: PacketContent::encrypted(packet, vec![payload; 20]),
             rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },

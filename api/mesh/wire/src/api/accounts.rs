@@ -71,6 +71,11 @@ pub struct Account {
     /// The virtual node's X25519 public key, in Base64.
     #[schema(required)]
     pub public_key: Option<String>,
+    /// A link that adds the virtual node as a contact in the Meshtastic apps, so that a radio can
+    /// write first.
+    #[serde(default)]
+    #[schema(required)]
+    pub contact_url: Option<String>,
 }
 
 /// The key and name of a virtual node, which is an account's identity on the mesh.
@@ -149,7 +154,7 @@ pub struct Radio {
     /// The abbreviated name that the radio broadcasts.
     #[schema(example = "ALP")]
     pub short_name: String,
-    /// The radio's X25519 public key, in Base64.
+    /// The X25519 public key that this account uses for the radio, in Base64.
     #[schema(required)]
     pub public_key: Option<String>,
     /// When a gateway last received the radio's name or position, in Unix seconds.
@@ -162,6 +167,15 @@ pub struct Radio {
     /// a text, and the radio sees the gateway as the sender.
     #[serde(rename = "takes_texts")]
     pub supports_text: bool,
+    /// Whether the radio announces that it is unattended, so that it takes no messages.
+    #[serde(default)]
+    #[schema(required)]
+    pub is_unmessagable: bool,
+    /// Whether the radio operates under an amateur radio license, so that it takes no encrypted
+    /// messages.
+    #[serde(default)]
+    #[schema(required)]
+    pub is_licensed: bool,
     /// Latitude and longitude in degrees, if the radio shares its position.
     #[schema(required, min_items = 2, max_items = 2, example = json!([46.56, 7.97]))]
     pub position: Option<[f64; 2]>,

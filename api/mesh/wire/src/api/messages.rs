@@ -179,6 +179,10 @@ pub struct RadioMessage {
     /// The radio's public key, in Base64, which is needed to decrypt `sealed`.
     #[schema(required)]
     pub public_key: Option<String>,
+    /// Other keys that were announced for the radio when its message arrived, in Base64. If only
+    /// one of these keys decrypts `sealed`, the radio was reset or the sender is an impostor.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_public_keys: Vec<String>,
 }
 
 /// A message from a radio, with additional fields under the names that bridges use.
@@ -343,4 +347,11 @@ pub enum FailureReason {
     /// A radio reported a delivery error that has no variant of its own in this enum.
     #[serde(rename = "refused")]
     Rejected,
+    // The relay stores the following variants only after the whole cluster is upgraded.
+    /// The message was encrypted for a key that the radio no longer seems to have.
+    KeyChanged,
+    /// The radio announces that it is unattended.
+    RadioUnmessagable,
+    /// The radio operates under an amateur radio license, which forbids encryption.
+    RadioLicensed,
 }

@@ -7,6 +7,7 @@
 mod accounts;
 mod admin;
 mod billing;
+mod keys;
 mod messages;
 mod weather;
 mod webhooks;
@@ -15,7 +16,7 @@ use std::fmt;
 
 use serde::Serialize as _;
 
-pub use self::{accounts::*, admin::*, billing::*, messages::*, weather::*, webhooks::*};
+pub use self::{accounts::*, admin::*, billing::*, keys::*, messages::*, weather::*, webhooks::*};
 
 /// Implements `Display` for an enum, with the name that each variant has in JSON.
 macro_rules! display_json_name {

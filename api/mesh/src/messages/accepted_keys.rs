@@ -1,0 +1,70 @@
+//! The key that an account uses for each radio.
+//!
+//! An account accepts a radio's pinned key with its first encrypted message to that radio. After
+//! that, only the user can change the key. Neither an announcement nor an operator can redirect the
+//! account's messages.
+
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
+
+use super::conversations;
+use crate::model::{
+    node::{NodeMessage, node_entity},
+    radio_keys::AcceptedKeysRow,
+};
+
+/// Number of recent messages in a conversation that are searched for a message from the radio. An
+/// account that has replied also has an accepted key, so it does not depend on this search.
+const SEARCHED_MESSAGES: usize = 100;
+
+/// Returns the key that the account uses for `radio`, if it has one.
+pub(crate) fn accepted_key(
+    txn: &mut Transaction<'_>,
+    radio: u32,
+) -> Result<Option<[u8; 32]>, TxnError> {
+    Ok(AcceptedKeysRow::load(txn)?.get(radio))
+}
+
+/// Accepts `key` for `radio`, unless the account already has a key for that radio.
+pub(super) fn accept_first_key(
+    txn: &mut Transaction<'_>,
+    radio: u32,
+    key: [u8; 32],
+) -> Result<(), TxnError> {
+    let keys = AcceptedKeysRow::load(txn)?;
+    if txn.has_feature(Feature::MeshRevision2) && keys.get(radio).is_none() {
+        keys.store(txn, radio, key, 0);
+    }
+    Ok(())
+}
+
+/// Accepts `key` for `radio` on the user's request. The account's waiting messages for another key
+/// fail.
+pub(crate) fn accept_key(
+    txn: &mut Transaction<'_>,
+    radio: u32,
+    key: [u8; 32],
+) -> Result<(), TxnError> {
+    if !txn.has_feature(Feature::MeshRevision2) {
+        return Err(TxnError::FeatureDisabled);
+    }
+    let (keys, now) = (AcceptedKeysRow::load(txn)?, txn.wall_clock()?);
+    let is_change = keys.get(radio) != Some(key);
+    keys.store(txn, radio, key, now);
+    if is_change {
+        let account = txn.entity().key.as_str().to_owned();
+        txn.send_to_entity(&node_entity(radio), &NodeMessage::KeyAccepted(account, key));
+    }
+    Ok(())
+}
+
+/// Returns `true` if the account may look up `radio` even if the radio is not listed publicly.
+pub(crate) fn is_contact(txn: &mut Transaction<'_>, radio: u32) -> Result<bool, TxnError> {
+    if accepted_key(txn, radio)?.is_some() {
+        return Ok(true);
+    }
+    let messages = conversations::list_messages(txn, radio, u64::MAX, SEARCHED_MESSAGES)?;
+    Ok(messages.iter().any(|(_, message)| message.rx.is_some()))
+}

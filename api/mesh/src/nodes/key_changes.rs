@@ -1,0 +1,159 @@
+//! Applies the packets and operator requests that concern a radio's keys.
+//!
+//! The module `radio_keys` explains pinned, announced and accepted keys.
+
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
+use heliograph_mesh_wire::api::FailureReason;
+
+use super::{
+    opt_out,
+    radio_delivery::{RadioIdentity, abandon_delivery, record_heard},
+    radio_keys::{blocks, pinned_key, record_announcement, select_deliveries},
+};
+use crate::{
+    model::{
+        blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
+        message::RxMetadata,
+        node::{DeliveryRequest, NodeRow, NodeUser},
+        radio_keys::{RadioKeysRow, RadioTraits},
+    },
+    packets::UplinkPayload,
+};
+
+/// Maximum number of web users that may reply to an unmessagable radio. A gateway serves at most 20
+/// users at a time.
+const MAX_CORRESPONDENTS: usize = 64;
+/// Number of commands per key whose packet ids are remembered, the same as for the pinned key.
+const MAX_REMEMBERED_COMMANDS: usize = 32;
+
+/// Calls [`record_heard`], and also records the key and the restrictions in a node info.
+pub(crate) fn record_packet(
+    txn: &mut Transaction<'_>,
+    (payload, traits): (&UplinkPayload, RadioTraits),
+    sighting: (RxMetadata, bool),
+) -> Result<Option<RadioIdentity>, TxnError> {
+    let identity = record_heard(txn, payload, sighting)?;
+    if let (Some(_), UplinkPayload::NodeInfo(user)) = (identity, payload) {
+        record_announcement(txn, user.key, traits)?;
+    }
+    Ok(identity)
+}
+
+/// Records that the radio has written to the web user with node number `user`, so that the user can
+/// reply. Registers the radio without a name if no gateway has passed on its node info.
+pub(crate) fn record_correspondent(
+    txn: &mut Transaction<'_>,
+    user: u32,
+    sighting: (RxMetadata, bool),
+) -> Result<(), TxnError> {
+    if txn.get::<NodeRow>("")?.is_none_or(|node| node.user.is_none()) {
+        record_heard(txn, &UplinkPayload::NodeInfo(NodeUser::default()), sighting)?;
+    }
+    let mut row = RadioKeysRow::load(txn)?;
+    if txn.has_feature(Feature::MeshRevision2) && !row.correspondents.contains(&user) {
+        row.correspondents.truncate(MAX_CORRESPONDENTS - 1);
+        row.correspondents.insert(0, user);
+        txn.put(RadioKeysRow::KEY, &row);
+    }
+    Ok(())
+}
+
+/// Replaces the pinned key on an operator's request, and fails the messages that were encrypted for
+/// it. Without a `replacement`, the next announced key is pinned.
+///
+/// Returns the radio's row as it was before, or `None` if the node is not a known radio.
+pub(crate) fn replace_pinned_key(
+    txn: &mut Transaction<'_>,
+    replacement: Option<[u8; 32]>,
+) -> Result<Option<NodeRow>, TxnError> {
+    if !txn.has_feature(Feature::MeshRevision2) {
+        return Err(TxnError::FeatureDisabled);
+    }
+    let before: NodeRow = txn.get("")?.unwrap_or_default();
+    let mut node = before.clone();
+    let Some(user) = &mut node.user else { return Ok(None) };
+    let forgotten = std::mem::replace(&mut user.key, replacement);
+    if forgotten.is_some() && forgotten != replacement {
+        fail_deliveries(txn, FailureReason::KeyChanged, |request, key| {
+            request.is_encrypted() && key == forgotten
+        })?;
+        let mut row = RadioKeysRow::load(txn)?;
+        row.keys.retain(|entry| Some(entry.key) != forgotten);
+        (row.traits, row.forgotten_key) = (RadioTraits::default(), forgotten);
+        txn.put(RadioKeysRow::KEY, &row);
+    }
+    txn.put("", &node);
+    Ok(Some(before))
+}
+
+/// Applies a STOP or START command that was encrypted with `key`, or was sent in plaintext. Returns
+/// `false` if all web users are now blocked.
+///
+/// A command with a key that is not pinned affects only the web users who use that key. A forged
+/// key therefore cannot block or unblock any other user.
+pub(crate) fn apply_command(
+    txn: &mut Transaction<'_>,
+    key: Option<[u8; 32]>,
+    packet_id: u32,
+    change: Option<BlockChange>,
+) -> Result<bool, TxnError> {
+    let Some(key) = key else { return opt_out::apply_command(txn, packet_id, change, false) };
+    if pinned_key(txn)? != Some(key) {
+        let is_open = apply_command_for_key(txn, key, packet_id, change)?;
+        return Ok(is_open && !BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?);
+    }
+    // The key may hold blocks from the time before an operator pinned it.
+    let unblock = change.filter(|change| matches!(change, BlockChange::Unblock(_)));
+    let is_open = apply_command_for_key(txn, key, packet_id, unblock)?;
+    Ok(opt_out::apply_command(txn, packet_id, change, true)? && is_open)
+}
+
+/// Changes the blocks that one key holds. Returns `false` if the key now blocks all web users.
+fn apply_command_for_key(
+    txn: &mut Transaction<'_>,
+    key: [u8; 32],
+    packet_id: u32,
+    change: Option<BlockChange>,
+) -> Result<bool, TxnError> {
+    let mut row = RadioKeysRow::load(txn)?;
+    let Some(entry) = row.keys.iter_mut().find(|entry| entry.key == key) else { return Ok(true) };
+    if let Some(change) = change.filter(|_| !entry.command_packet_ids.contains(&packet_id)) {
+        entry.command_packet_ids.truncate(MAX_REMEMBERED_COMMANDS - 1);
+        entry.command_packet_ids.insert(0, packet_id);
+        match change {
+            BlockChange::Unblock(ALL_WEB_USERS) => entry.blocked.clear(),
+            BlockChange::Unblock(user) => entry.blocked.retain(|blocked| *blocked != user),
+            BlockChange::Block(user) => {
+                let is_full = entry.blocked.len() >= MAX_BLOCKED_NODES - 1;
+                let user = if is_full { ALL_WEB_USERS } else { user };
+                if !entry.blocked.contains(&user) {
+                    entry.blocked.push(user);
+                }
+            }
+        }
+    }
+    let entry = entry.clone();
+    txn.put(RadioKeysRow::KEY, &row);
+    fail_deliveries(txn, FailureReason::Blocked, |request, used_key| {
+        used_key == Some(key) && blocks(&entry, request)
+    })?;
+    Ok(!entry.blocked.contains(&ALL_WEB_USERS))
+}
+
+/// Fails the waiting messages that `is_affected` selects.
+fn fail_deliveries(
+    txn: &mut Transaction<'_>,
+    reason: FailureReason,
+    is_affected: impl Fn(&DeliveryRequest, Option<[u8; 32]>) -> bool,
+) -> Result<(), TxnError> {
+    for delivery in select_deliveries(txn, is_affected)? {
+        abandon_delivery(txn, delivery, reason);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,173 @@
+//! Tracks the keys and restrictions that are announced for a radio.
+//!
+//! A radio that is reset announces a new key, but anyone with the channel key can forge the same
+//! announcement. The relay cannot tell the two apart, so an announcement never replaces a key:
+//!
+//! - The *pinned* key is the first key that was announced. It applies to accounts that have no key
+//!   for the radio yet. Only an operator can replace it.
+//! - Later *announced* keys are shown to users, and have no other effect.
+//! - Each account has its own *accepted* key; see `messages::accepted_keys`.
+
+use std::time::Duration;
+
+use heliograph_cluster_api::{
+    Feature,
+    entities::{Transaction, TxnError},
+};
+use heliograph_mesh_wire::{api::FailureReason, is_weak_key};
+
+use crate::model::{
+    account::SERVICE_ACCOUNT,
+    blocklist::ALL_WEB_USERS,
+    node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
+    radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
+};
+
+/// Maximum number of announced keys per radio. A real radio has one or two. Forged keys can push a
+/// real key out of the list, so users can also accept a key that is not listed.
+const MAX_ANNOUNCED_KEYS: usize = 6;
+/// Time after which a key that is no longer announced leaves the list. It equals the time for which
+/// a silent radio is kept.
+const ANNOUNCED_KEY_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+
+/// The keys with which a packet from a radio may be encrypted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KnownKeys {
+    /// The radio's pinned key.
+    pub(crate) pinned: Option<[u8; 32]>,
+    /// The other announced keys, most recent first.
+    pub(crate) others: Vec<[u8; 32]>,
+}
+
+/// Returns the radio's pinned key.
+pub(super) fn pinned_key(txn: &mut Transaction<'_>) -> Result<Option<[u8; 32]>, TxnError> {
+    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.user?.key))
+}
+
+/// Returns the radio's pinned key and its other announced keys.
+pub(crate) fn known_keys(txn: &mut Transaction<'_>) -> Result<KnownKeys, TxnError> {
+    let pinned = pinned_key(txn)?;
+    let announced = RadioKeysRow::load(txn)?.keys.into_iter().map(|entry| entry.key);
+    Ok(KnownKeys { pinned, others: announced.filter(|key| Some(*key) != pinned).collect() })
+}
+
+/// Returns `true` if the stored key of a radio prevents `announced` from replacing it. Release 0.2
+/// also pinned unusable keys, such as 32 zero bytes.
+pub(super) fn is_other_key(stored: Option<[u8; 32]>, announced: Option<[u8; 32]>) -> bool {
+    stored != announced && stored.is_some_and(|key| !is_weak_key(&key))
+}
+
+/// Records the key and the restrictions in a radio's node info.
+pub(super) fn record_announcement(
+    txn: &mut Transaction<'_>,
+    key: Option<[u8; 32]>,
+    traits: RadioTraits,
+) -> Result<(), TxnError> {
+    if !txn.has_feature(Feature::MeshRevision2) {
+        return Ok(());
+    }
+    let (pinned, now) = (pinned_key(txn)?, txn.wall_clock()?);
+    let mut row = RadioKeysRow::load(txn)?;
+    // The firmware omits its key in licensed mode.
+    if key == pinned || key.is_none() && traits.is_licensed {
+        row.traits = traits;
+    } else if key.is_some() {
+        // The announcement may be forged, so it can lift a restriction but cannot add one.
+        row.traits.is_unmessagable &= traits.is_unmessagable;
+        row.traits.is_licensed &= traits.is_licensed;
+    }
+    if let Some(key) = key {
+        let known = row.keys.extract_if(.., |entry| entry.key == key).next();
+        let entry =
+            known.unwrap_or(AnnouncedKey { key, first_heard_ms: now, ..Default::default() });
+        row.keys.retain(|entry| {
+            now.saturating_sub(entry.last_heard_ms) < ANNOUNCED_KEY_TTL.as_millis() as u64
+                || !entry.blocked.is_empty()
+        });
+        if row.keys.len() >= MAX_ANNOUNCED_KEYS {
+            // Drop the oldest key, but prefer to keep the pinned key and keys that hold a STOP.
+            let value =
+                |entry: &AnnouncedKey| (Some(entry.key) == pinned, !entry.blocked.is_empty());
+            let victim = (0..row.keys.len()).rev().min_by_key(|index| value(&row.keys[*index]));
+            row.keys.remove(victim.unwrap_or_default());
+        }
+        row.keys.insert(0, AnnouncedKey { last_heard_ms: now, ..entry });
+    }
+    txn.put(RadioKeysRow::KEY, &row);
+    Ok(())
+}
+
+/// Removes everything about a silent radio's keys, except for the blocks that they hold.
+pub(super) fn expire(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let mut keys = RadioKeysRow::load(txn)?.keys;
+    keys.retain(|entry| !entry.blocked.is_empty());
+    match keys.is_empty() {
+        true => txn.delete(RadioKeysRow::KEY),
+        false => txn.put(RadioKeysRow::KEY, &RadioKeysRow { keys, ..RadioKeysRow::default() }),
+    }
+    Ok(())
+}
+
+/// Returns the reason why the radio does not take a message, if any. `accepted` is the key that the
+/// sender's account uses for the radio.
+pub(super) fn check_admission(
+    txn: &mut Transaction<'_>,
+    request: &DeliveryRequest,
+    accepted: Option<[u8; 32]>,
+) -> Result<Option<FailureReason>, TxnError> {
+    if request.account == SERVICE_ACCOUNT {
+        return Ok(None);
+    }
+    let (row, key) = (RadioKeysRow::load(txn)?, accepted.or(pinned_key(txn)?));
+    let traits = row.traits_for(request.sender.number);
+    let entry = row.keys.iter().find(|entry| Some(entry.key) == key);
+    Ok(match () {
+        () if entry.is_some_and(|entry| blocks(entry, request)) => Some(FailureReason::Blocked),
+        () if traits.is_licensed && request.is_encrypted() => Some(FailureReason::RadioLicensed),
+        () if traits.is_unmessagable => Some(FailureReason::RadioUnmessagable),
+        () => None,
+    })
+}
+
+/// Returns `true` if the holder of the key has blocked the sender of `request`.
+pub(super) fn blocks(entry: &AnnouncedKey, request: &DeliveryRequest) -> bool {
+    request.account != SERVICE_ACCOUNT
+        && [ALL_WEB_USERS, request.sender.number].iter().any(|user| entry.blocked.contains(user))
+}
+
+/// Returns the reason to report for a message that the radio could not decrypt.
+pub(super) fn decryption_failure(
+    txn: &mut Transaction<'_>,
+    delivery: &PendingDelivery,
+) -> Result<FailureReason, TxnError> {
+    let key = delivery.options.radio_key.or(pinned_key(txn)?);
+    Ok(match RadioKeysRow::load(txn)?.newer_than(key) {
+        Some(_) if delivery.request.is_encrypted() => FailureReason::KeyChanged,
+        _ => FailureReason::NotReadable,
+    })
+}
+
+/// Returns the waiting messages that `is_affected` selects. It also gets each message's radio key.
+pub(super) fn select_deliveries(
+    txn: &mut Transaction<'_>,
+    is_affected: impl Fn(&DeliveryRequest, Option<[u8; 32]>) -> bool,
+) -> Result<Vec<PendingDelivery>, TxnError> {
+    let pinned = pinned_key(txn)?;
+    let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
+    let affected = deliveries.filter(|delivery| {
+        delivery.phase != DeliveryPhase::Abandoned
+            && is_affected(&delivery.request, delivery.options.radio_key.or(pinned))
+    });
+    Ok(affected.collect())
+}
+
+/// Returns the waiting messages that `account` encrypted for a key other than `accepted`.
+pub(super) fn outdated_deliveries(
+    txn: &mut Transaction<'_>,
+    account: &str,
+    accepted: [u8; 32],
+) -> Result<Vec<PendingDelivery>, TxnError> {
+    select_deliveries(txn, |request, key| {
+        request.account == account && request.is_encrypted() && key != Some(accepted)
+    })
+}

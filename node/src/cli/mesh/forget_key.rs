@@ -1,0 +1,40 @@
+//! `heliograph mesh forget-key`: forgets or replaces the key that is pinned for a radio.
+
+use serde_json::json;
+
+use super::args::ForgetKeyArgs;
+use crate::{
+    cli::{
+        cluster::ClusterClient,
+        console::{OutputFormat, format_duration, outln},
+    },
+    clock,
+    exit::ExitError,
+};
+
+pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let result = client.forget_radio_key(&args.node, args.replace_with.as_deref()).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!(result));
+        return Ok(());
+    }
+    match (&args.replace_with, &result.forgotten_key) {
+        (Some(key), _) => outln!("done: pinned the key {key} for {}", result.node_id),
+        (None, Some(key)) => outln!("done: forgot the key {key} of {}", result.node_id),
+        (None, None) => outln!("done: {} has no pinned key", result.node_id),
+    }
+    if args.replace_with.is_some() {
+        return Ok(());
+    }
+    outln!("The next announced key will be pinned, which can take 3 hours.");
+    outln!("To pin a key now, check it with the radio's owner and pass it to --replace-with.");
+    if !result.announced_keys.is_empty() {
+        outln!("\n{:<44}  LAST HEARD", "ANNOUNCED KEY");
+    }
+    for key in &result.announced_keys {
+        let age = format_duration(clock::since_epoch().as_secs().saturating_sub(key.last_heard));
+        outln!("{:<44}  {age} ago", key.public_key);
+    }
+    Ok(())
+}
